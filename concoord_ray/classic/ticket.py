@@ -47,7 +47,7 @@ from concoord_ray.net.blocking import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, Handler
 from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, from_environment
-from concoord_ray.net.links import Listener
+from concoord_ray.net.peers import Listener
 from concoord_ray.net.probe import check_tls
 from concoord_ray.net.sockets import new_event_loop
 from concoord_ray.paxos.messages import Member, Role

@@ -196,7 +196,7 @@ class Client:
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the client's connections, for a forked child to close."""
         fast = self._fast_path.connection()
-        return [*self.tracker.participant.links.descriptors(), *([] if fast is None else [fast.descriptor()])]
+        return [*self.tracker.participant.peers.descriptors(), *([] if fast is None else [fast.descriptor()])]
 
     # Calls. Their ``flags`` are those of ``MethodFlag``.
 

@@ -196,7 +196,7 @@ class FastPath:
             self._free.pop().close()
 
     def _may_open(self) -> bool:
-        has_tls = self._tracker.participant.links.has_tls
+        has_tls = self._tracker.participant.peers.has_tls
         return not has_tls and self.connection() is None and time.monotonic() >= self._open_at_s
 
     def _open(self) -> None:

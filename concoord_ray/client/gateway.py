@@ -298,7 +298,7 @@ class GatewayClient:
     def watch(self, session: int) -> None:
         """Have the gateway end this session if the process dies. A gateway on another machine cannot do that."""
         self._session = session
-        address = self._node.links.targets(Role.GATEWAY).get(self.member) if self.member and session else None
+        address = self._node.peers.targets(Role.GATEWAY).get(self.member) if self.member and session else None
         started = start_time(os.getpid()) if address is not None and is_here(address.host) else None
         if self.member is not None and started is not None:
             self._node.send(self.member, WatchProcess(session, os.getpid(), started))
@@ -350,8 +350,8 @@ class GatewayClient:
     def _send_posts(self) -> None:
         """Send queued results to the gateway until the send buffer is full, and continue when the buffer has room."""
         while self._to_post and self.member is not None:
-            if not self._node.links.has_room(self.member):
-                self._node.links.when_room(self.member, self._send_posts)
+            if not self._node.peers.has_room(self.member):
+                self._node.peers.when_room(self.member, self._send_posts)
                 return
             key = self._to_post.popleft()
             call = self.calls.get(key)

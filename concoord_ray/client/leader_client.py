@@ -69,7 +69,7 @@ class LeaderClient(ParticipantOwner):
 
     def _other_version(self) -> ConfigurationError | None:
         """Return an error if a member refuses this process because of its protocol or Python version, else None."""
-        found = next((each for each in self.participant.links.refusals() if isinstance(each, OtherVersion)), None)
+        found = next((each for each in self.participant.peers.refusals() if isinstance(each, OtherVersion)), None)
         name = self.participant.boot.name
         return None if found is None else ConfigurationError(f"This process cannot use the ensemble {name!r}: {found}")
 
@@ -102,13 +102,13 @@ class LeaderClient(ParticipantOwner):
         Messages for an earlier leader are dropped, since the request sender has queued them again for the present
         leader.
         """
-        held, links, leader = self._held, self.participant.links, self.requests.leader
+        held, peers, leader = self._held, self.participant.peers, self.requests.leader
         replica = None if leader is None else self._replicas.get(leader)
         while held:
             index, message = held[0]
             if replica is not None and index == leader:
-                if not links.has_room(replica):
-                    links.when_room(replica, self._send_held)
+                if not peers.has_room(replica):
+                    peers.when_room(replica, self._send_held)
                     return
                 self.participant.send(replica, message)
             held.popleft()

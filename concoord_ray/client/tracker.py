@@ -627,7 +627,7 @@ class CallTracker(LeaderClient):
     def leader_address(self) -> tuple[Member, Address] | None:
         """Return the replica that leads and its address, None if none is known."""
         leader = None if self.requests.leader is None else self._replicas.get(self.requests.leader)
-        address = None if leader is None else self.participant.links.targets(Role.REPLICA).get(leader)
+        address = None if leader is None else self.participant.peers.targets(Role.REPLICA).get(leader)
         return None if leader is None or address is None else (leader, address)
 
     # Events of the participant.

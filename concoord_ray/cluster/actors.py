@@ -33,7 +33,7 @@ from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.links import Backoff
+from concoord_ray.net.peers import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of

@@ -135,10 +135,10 @@ class Attachment:
         Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
         refs, but a gateway with a connected client stays.
         """
-        client, link = self.client, self.client.tracker.gateway
+        client, gateway = self.client, self.client.tracker.gateway
         began_s = ask_at_s = time.monotonic()
         sleeper = calls.Sleeper()
-        while (member := link.member) is None and not (client.is_on_loop or client.is_closed):
+        while (member := gateway.member) is None and not (client.is_on_loop or client.is_closed):
             now_s = time.monotonic()
             if now_s > began_s + _GATEWAY_TIMEOUT_S:
                 raise OutcomeUnknown(
@@ -148,7 +148,7 @@ class Attachment:
                 )
             if now_s >= ask_at_s:
                 ask_at_s = now_s + _ASK_AGAIN_S
-                client.on_loop(link.use)
+                client.on_loop(gateway.use)
                 self._start_gateway()
             sleeper.sleep(_POLL_S)
         if client.is_closed:  # The client may have left the gateway before this call got its ref.

@@ -1,6 +1,6 @@
 """The executor process: the only process of a replica that runs user code.
 
-It has one thread, so that it is safe to fork, and handles one request of its replica at a time. ``roles.executor_link``
+It has one thread, so that it is safe to fork, and handles one request of its replica at a time. ``roles.executor_process``
 is the replica's end of the connection, and ``roles.supervisor`` decides what to request.
 """
 
@@ -50,7 +50,7 @@ _ALLOCATOR_THREAD = b"jemalloc_bg_thd\n"
 _decode = msgspec.msgpack.Decoder(ExecutorRequest).decode
 
 
-class _ReplicaLink:
+class _ReplicaConnection:
     """The blocking connection to the replica, and the file for this process's marker and crash report."""
 
     def __init__(self, socket_descriptor: int, marker_descriptor: int) -> None:
@@ -92,7 +92,7 @@ class _ReplicaLink:
         self._socket.close()
         MARKER.memory = bytearray(SIZE_BYTES)
 
-    def fork(self) -> _ReplicaLink:
+    def fork(self) -> _ReplicaConnection:
         """Handle ``Fork``. Returns this connection in the parent, and a new one in the child."""
         self._children = [pid for pid in self._children if not _has_ended(pid)]
         try:
@@ -102,7 +102,7 @@ class _ReplicaLink:
         else:
             if pid == 0:
                 os.close(self._file)
-                return _ReplicaLink(*self._descriptors)
+                return _ReplicaConnection(*self._descriptors)
             self._children.append(pid)
         for descriptor in self._descriptors:
             os.close(descriptor)
@@ -148,7 +148,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
     with SANDBOX, contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
-        connection = _ReplicaLink(socket_descriptor, marker_descriptor)
+        connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Each fork has another.
         gc.freeze()
         gc.callbacks.append(_note_collection)

@@ -5,7 +5,7 @@
 - ``frames``: how payloads are delimited in a stream of bytes.
 - ``connection``: one connection that carries frames. Its ``Handler`` gets ``opened``, any number of ``received`` and
   one ``closed``.
-- ``links``: a ``Listener`` accepts connections, a ``Dialer`` keeps one connection open by dialing again, and ``Links``
+- ``peers``: a ``Listener`` accepts connections, a ``Dialer`` keeps one connection open by dialing again, and ``Peers``
   holds all connections of a process.
 - ``blocking``: a connection for a thread that waits for each answer itself, without an event loop.
 - ``probe``: finds out whether this process and a server disagree about TLS.
@@ -16,5 +16,5 @@ the layers above. After the handshake nothing in this package decodes or unpickl
 
 A handshake fails with ConfigurationError on both sides if versions or ensembles differ, and with Unauthorized if the
 secrets do. A listener counts refusals by reason (``Listener.stats``) and logs them at most once a second. A dialer
-reports these two errors to its ``failed`` callback, and waits ``links._REFUSED_RETRY_S`` before it dials again.
+reports these two errors to its ``failed`` callback, and waits ``peers._REFUSED_RETRY_S`` before it dials again.
 """

@@ -7,7 +7,7 @@ ballots tell apart two replicas that both believe that they lead.
   connection to the leader closes. In the second case the followers become candidates one after another, beginning with
   the next index.
 - A candidate whose only evidence is missing heartbeats first gives other replicas time to report that they still hear
-  the leader. Otherwise two replicas with a broken link between them would depose each other forever.
+  the leader. Otherwise two replicas that cannot reach each other would depose each other forever.
 - A replica that has just started, and finds that there has been a leader before, first waits for an election timeout.
   Otherwise it could depose a working leader, possibly while its own log is still empty.
 - If clients keep reporting that they cannot reach the leader, a follower takes over, even though it hears that leader

@@ -136,7 +136,7 @@ class LogRepair:
     """Fetches missing decisions from other replicas, and sends this replica's decisions to other replicas.
 
     Decisions travel in pages: ``Decisions`` messages of about ``catch_up_page_bytes``. A replica requests one page at a
-    time. It repeats a request with growing timeouts, because a slow link would otherwise fill up with copies of the
+    time. It repeats a request with growing timeouts, because a slow connection would otherwise fill up with copies of the
     same page.
     """
 

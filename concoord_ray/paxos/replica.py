@@ -82,7 +82,7 @@ class EpochSync:
         self._truncation = truncation
         self._config = config
         #: The connected replicas, each with the time at which it connected.
-        self._linked: dict[Member, float] = {}
+        self._connected_at_s: dict[Member, float] = {}
         #: The replicas that had long been silent when this replica entered the epoch.
         self._silent: set[Member] = set()
         self._leads_on = False
@@ -93,18 +93,18 @@ class EpochSync:
         """Begin an epoch. ``leads_on`` is true if this replica led the previous epoch and starts phase 1 at once."""
         self._began_at_s = now_s
         self._leads_on = leads_on
-        for replica, opened_at_s in self._linked.items():
+        for replica, opened_at_s in self._connected_at_s.items():
             if now_s - opened_at_s >= self._config.election_timeout_s and self._truncation.is_away(replica.index):
                 self._silent.add(replica)
 
     def connected(self, replica: Member, now_s: float) -> None:
         """Record that a connection to ``replica`` has opened."""
-        self._linked[replica] = now_s
+        self._connected_at_s[replica] = now_s
         self._silent.discard(replica)
 
     def disconnected(self, replica: Member) -> None:
         """Record that the connection to ``replica`` has closed."""
-        self._linked.pop(replica, None)
+        self._connected_at_s.pop(replica, None)
         self._silent.discard(replica)
 
     def hold(self, leader: Leader, now_s: float) -> None:
@@ -148,7 +148,7 @@ class EpochSync:
         snapshot.
         """
         held = {position_of(index): index for index in view.replicas}
-        return {each for each in self._linked if each.index <= held.get(position_of(each.index), each.index)}
+        return {each for each in self._connected_at_s if each.index <= held.get(position_of(each.index), each.index)}
 
     def _awaits_word(self, view: View) -> bool:
         """Return whether a connected replica has reported nothing yet, and is not known to be silent."""

@@ -172,13 +172,13 @@ class ClassTable:
         if named and known is not named[0]:
             self._edited[version.full_name] = named
         if known is None:
-            id_ = self._linked(version).id
+            id_ = self._in_group(version).id
             known = self.received.get(id_, self._by_id.get(id_))
             if known is not None:
                 self.received[id_] = known
         return known
 
-    def _linked(self, version: Version) -> Version:
+    def _in_group(self, version: Version) -> Version:
         """Return the version that an arriving class has in this group.
 
         Say that ``Order`` uses ``Key``, and the group has another version of ``Key``. The arriving ``Order`` then uses
@@ -200,10 +200,10 @@ class ClassTable:
         known = self._known(version)
         if known is None:
             maker: Any = make_enum if make is make_empty_enum else make
-            linked = self._linked(version)
-            known = self.received[linked.id] = maker(*args[:at], None, *args[at + 1 :])
+            here = self._in_group(version)
+            known = self.received[here.id] = maker(*args[:at], None, *args[at + 1 :])
             self._empty.add(known)
-            set_version(known, linked)
+            set_version(known, here)
         return known
 
     def _fill(self, cls: type, state: Any) -> type:

@@ -57,8 +57,8 @@ def format_traceback(error: BaseException) -> str:
     for summary, each in pending:  # The loop appends to it.
         frames = [_entry(*step) for step in traceback.walk_tb(each.__traceback__) if _is_shown(step[0])]
         summary.stack = traceback.StackSummary.from_list(frames)
-        links = (summary.__cause__, each.__cause__), (summary.__context__, each.__context__)
-        pending += (link for link in links if link[0] is not None)
+        causes = (summary.__cause__, each.__cause__), (summary.__context__, each.__context__)
+        pending += (pair for pair in causes if pair[0] is not None)
         if getattr(summary, "exceptions", None):  # An ExceptionGroup.
             pending += zip(summary.exceptions, each.exceptions, strict=True)
     return "".join(whole.format())

@@ -54,7 +54,7 @@ class AcceptorRole(ParticipantOwner):
         self.participant = Participant(
             boot, process, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
         )
-        self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
+        self._peer_sender = PeerSender(self.participant.peers, boot.config.retransmit_interval_s)
         self._discovery = discovery
         self._core = Acceptor(self.participant.me, page_bytes=boot.config.catch_up_page_bytes)
         self._commits: GroupCommit | None = None

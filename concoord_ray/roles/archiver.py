@@ -193,7 +193,7 @@ class Archiver:
             self._service.end(now_s)
         if writer.is_over:
             self._service.end(now_s)
-            self.redirect(self._participant.links.members())
+            self.redirect(self._participant.peers.members())
             if not writer.is_released:
                 self._log(self._fenced())
         elif not result.is_whole:

@@ -270,10 +270,10 @@ class DirectoryCache:
         #: Time when each known member was last named by a registry, or connected to us.
         self._known_at_s: dict[Member, float] = {}
 
-    def told(self, registry: Member, told: Directory, now_s: float, is_linked: Callable[[Member], bool]) -> None:
+    def told(self, registry: Member, told: Directory, now_s: float, is_connected: Callable[[Member], bool]) -> None:
         """Merge the directory ``told``, which ``registry`` has pushed, into ``directory``.
 
-        ``is_linked`` says whether a member is connected to this process.
+        ``is_connected`` says whether a member is connected to this process.
         """
         self._push_periods = {
             other: report
@@ -289,7 +289,7 @@ class DirectoryCache:
         named = {report.member for report in told.members}
         members = [report.member for report in directory.members]
         self._known_at_s = {
-            member: now_s if member in named or is_linked(member) else self._known_at_s.get(member, now_s)
+            member: now_s if member in named or is_connected(member) else self._known_at_s.get(member, now_s)
             for member in members
         }
         if now_s - heard.since_s >= self._forget_after_s:

@@ -25,7 +25,7 @@ from typing_extensions import override
 from concoord_ray.errors import StorageBusy, StorageError
 from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Links, LinksOwner, Target
+from concoord_ray.net.peers import PeerHandler, Peers, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, position_of
 from concoord_ray.protocol.messages import Burst
@@ -149,7 +149,7 @@ class ParticipantOwner(Protocol):
         """Stop the role: its own code, its disk, or one of its tasks has failed."""
 
 
-class Participant(LinksOwner):
+class Participant(PeerHandler):
     """The connections, directory and timers of a role."""
 
     def __init__(
@@ -177,7 +177,7 @@ class Participant(LinksOwner):
         self._owner = owner
         #: Runs everything that the loop calls.
         self.fail_stop = FailStop(owner.broken)
-        self.links = Links(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
+        self.peers = Peers(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
         self._address: Address | None = None
         self._registries: dict[int, Member] = {}
         #: Time of each connected registry's last message.
@@ -213,7 +213,7 @@ class Participant(LinksOwner):
     async def start(self) -> None:
         """Start to listen, to find the registries, and to tick."""
         if self._process is not None:
-            self._address = await self.links.listen(self._process.host)
+            self._address = await self.peers.listen(self._process.host)
         self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
         if self._tick_interval_s is not None:
             self._set_ticker(self._tick_interval_s)
@@ -228,7 +228,7 @@ class Participant(LinksOwner):
         ending = [task for task in self._tasks if task is not asyncio.current_task()]
         if ending:  # Cancelled tasks need further turns of the loop, which may be closed next.
             await asyncio.wait(ending, timeout=CLOSE_TIMEOUT_S)
-        await self.links.close()
+        await self.peers.close()
 
     def end(self, error: BaseException) -> None:
         """End the process after an error that the role must not survive; Ray restarts it.
@@ -269,7 +269,7 @@ class Participant(LinksOwner):
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
-        known = {position_of(member.index): address for member, address in self.links.targets(Role.REGISTRY).items()}
+        known = {position_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
         connected = set(map(position_of, self._registries))
         texts = []
         for index in range(self.boot.config.registries):
@@ -282,18 +282,18 @@ class Participant(LinksOwner):
         """Merge a directory from a registry or another member."""
         if source.role is Role.REGISTRY:
             self._last_push = time.monotonic(), directory
-        self._directory_cache.told(source, directory, time.monotonic(), self.links.is_linked)
+        self._directory_cache.told(source, directory, time.monotonic(), self.peers.is_connected)
         self._owner.directory_changed(directory)
 
     def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
         """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
-        self._left = set(self.links.targets(Role.REGISTRY)).difference(dict(registries)) or self._left
+        self._left = set(self.peers.targets(Role.REGISTRY)).difference(dict(registries)) or self._left
         self._forget_members()
-        self.links.aim(Role.REGISTRY, (Target(*each) for each in registries))
+        self.peers.aim(Role.REGISTRY, (Target(*each) for each in registries))
 
     def send(self, to: Member, message: WireMessage) -> None:
         """Send a message; it is lost if the member is not connected."""
-        self.links.send(to, to_payload(message), urgent=type(message) in URGENT)
+        self.peers.send(to, to_payload(message), urgent=type(message) in URGENT)
 
     def tell_registries(self) -> None:
         """Report to all registries now."""
@@ -303,11 +303,11 @@ class Participant(LinksOwner):
             Report(replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=()))
         )
         for registry in self._registries.values():
-            self.links.send(registry, report)
+            self.peers.send(registry, report)
 
     def aim(self, role: Role, members: Iterable[Member]) -> None:
         """Stay connected to ``members``, at their last known addresses, and to no other member of ``role``."""
-        known = self.links.targets(role)
+        known = self.peers.targets(role)
         targets = []
         for member in members:
             found = self.directory.find(role, member.index)
@@ -315,14 +315,14 @@ class Participant(LinksOwner):
                 targets.append(Target(member, found.address))
             elif member in known:
                 targets.append(Target(member, known[member]))
-        self.links.aim(role, targets)
+        self.peers.aim(role, targets)
 
     @override
-    def link_opened(self, member: Member) -> None:
+    def peer_connected(self, member: Member) -> None:
         self.fail_stop.step(self._opened, member)
 
     @override
-    def link_received(self, member: Member, payloads: list[Payload]) -> None:
+    def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
         if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
             return
@@ -350,11 +350,11 @@ class Participant(LinksOwner):
             self.fail_stop.step_failed(error)
 
     @override
-    def link_has_room(self, then: Callable[[], None]) -> None:
+    def peer_has_room(self, then: Callable[[], None]) -> None:
         self.fail_stop.step(then)
 
     @override
-    def link_closed(self, member: Member) -> None:
+    def peer_disconnected(self, member: Member) -> None:
         self.fail_stop.step(self._closed, member)
 
     def _opened(self, member: Member) -> None:
@@ -365,7 +365,7 @@ class Participant(LinksOwner):
         self._owner.connected(member)
 
     def _closed(self, member: Member) -> None:
-        if member.role is Role.REGISTRY and not self.links.is_linked(member):
+        if member.role is Role.REGISTRY and not self.peers.is_connected(member):
             self._heard_at_s.pop(member, None)
             if self._registries.get(member.index) == member:
                 del self._registries[member.index]
@@ -391,7 +391,7 @@ class Participant(LinksOwner):
 
     def _ask_replicas(self) -> None:
         """Ask all connected replicas for their directory: a client may have no other way to find a new registry."""
-        for member in self.links.members():
+        for member in self.peers.members():
             if member.role is Role.REPLICA:
                 self.send(member, AskDirectory())
 
@@ -409,10 +409,10 @@ class Participant(LinksOwner):
         named = {Member(Role.REGISTRY, index, incarnation) for index, (_, incarnation) in found.items()}
         if not named or named & self._left:
             return
-        if self._has_run_changed and named.isdisjoint(self.links.targets(Role.REGISTRY)):
+        if self._has_run_changed and named.isdisjoint(self.peers.targets(Role.REGISTRY)):
             self._forget_members()
         self._has_run_changed = False
-        known = self.links.targets(Role.REGISTRY).items()
+        known = self.peers.targets(Role.REGISTRY).items()
         newest = {position_of(index): index for index in sorted(found)}
         targets = [
             Target(each, address) for each, address in known if each.index > newest.get(position_of(each.index), -1)
@@ -420,12 +420,12 @@ class Participant(LinksOwner):
         for index, (address, incarnation) in found.items():
             if index not in own:
                 targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))
-        self.links.aim(Role.REGISTRY, targets)
+        self.peers.aim(Role.REGISTRY, targets)
 
     def _forget_members(self) -> None:
         """Disconnect from all members, and forget them. Gateways stay: they belong to their nodes."""
         gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
-        self.links.aim(Role.REGISTRY, ())
+        self.peers.aim(Role.REGISTRY, ())
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
         self.learn(self.me, Directory(gateways))
 
@@ -465,8 +465,8 @@ class SendProgress(Protocol):
         """Whether all bytes before this offset have left the process, or never will."""
 
 
-class PeerLinks(Protocol):
-    """The connections to peers; implemented by ``net.links.Links``."""
+class PeerConnections(Protocol):
+    """The connections to peers; implemented by ``net.peers.Peers``."""
 
     def has_room(self, to: Member, /) -> bool:
         """Return whether the send queue to a member is short enough to take more data."""
@@ -556,14 +556,14 @@ class PeerSender:
     connection lasts. If the peer does miss the value, a later repeat or the peer's catch-up delivers it.
     """
 
-    def __init__(self, links: PeerLinks, retransmit_interval_s: float) -> None:
-        self._links = links
+    def __init__(self, peers: PeerConnections, retransmit_interval_s: float) -> None:
+        self._peers = peers
         self._patience_s = _PATIENCE * retransmit_interval_s
         self._queues: dict[Member, _PeerQueue] = {}
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
         """Send messages. Skip a large one if its receiver's send queue is full, or a copy is already on its way."""
-        links, is_alone = self._links, len(sends) == 1
+        peers, is_alone = self._peers, len(sends) == 1
         for send in sends:
             message = send.message
             if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:
@@ -571,8 +571,8 @@ class PeerSender:
                 continue
             payload = encode(message)
             for member in send.to:
-                if not (is_alone and links.send_now(member, payload)):
-                    links.send(member, payload, urgent=type(message) in URGENT)
+                if not (is_alone and peers.send_now(member, payload)):
+                    peers.send(member, payload, urgent=type(message) in URGENT)
 
     def disconnected(self, member: Member) -> None:
         """Forget what was in flight to a member: it may be lost."""
@@ -582,8 +582,8 @@ class PeerSender:
         to = [member for member in send.to if self._may_send(member, large, now_s)]
         payload = to_payload(send.message) if to else b""
         for member in to:
-            if self._links.send(member, payload):
-                self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._links.send_position(member)))
+            if self._peers.send(member, payload):
+                self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._peers.send_position(member)))
 
     def _may_send(self, to: Member, large: _LargeMessage, now_s: float) -> bool:
         queue = self._queues.get(to)
@@ -591,7 +591,7 @@ class PeerSender:
             queue.update(now_s, self._patience_s)
             if queue.has(large.wanted):
                 return False
-        return self._links.has_room(to)
+        return self._peers.has_room(to)
 
 
 def _large_message(message: Message) -> _LargeMessage | None:

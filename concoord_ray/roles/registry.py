@@ -67,13 +67,13 @@ class RegistryRole(ParticipantOwner):
     @override
     def connected(self, member: Member) -> None:
         """Send the directory at once."""
-        self.participant.links.send(member, encode(self._directory()))
+        self.participant.peers.send(member, encode(self._directory()))
 
     @override
     def disconnected(self, member: Member) -> None:
         key = (member.role, member.index)
         known = self._members.get(key)
-        if known is not None and known.member == member and not self.participant.links.is_linked(member):
+        if known is not None and known.member == member and not self.participant.peers.is_connected(member):
             del self._members[key], self._heard_at_s[key]
             self._push_soon()
 
@@ -118,7 +118,7 @@ class RegistryRole(ParticipantOwner):
 
     def _push(self) -> None:
         self._is_pushing = False
-        self.participant.links.broadcast(encode(self._directory()))
+        self.participant.peers.broadcast(encode(self._directory()))
 
     async def _keep_pushing(self) -> None:
         while True:

@@ -30,7 +30,7 @@ from concoord_ray.disk.files import SnapshotFiles, open_furthest
 from concoord_ray.disk.scratch import ScratchSnapshots
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageFailed
 from concoord_ray.net.connection import coalescer_of
-from concoord_ray.net.links import Links
+from concoord_ray.net.peers import Peers
 from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
@@ -82,8 +82,8 @@ class ReplicaRole(ParticipantOwner):
         self._config, self._process = boot.config, process
         self._discovery = discovery
         self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)
-        self._peer_sender = PeerSender(self.participant.links, boot.config.retransmit_interval_s)
-        self._replies = Replies(self.participant.links, boot.config.max_queued_commands, self._crowded, self._has_room)
+        self._peer_sender = PeerSender(self.participant.peers, boot.config.retransmit_interval_s)
+        self._replies = Replies(self.participant.peers, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
         self._supervisor: Supervisor | None = None
         self._archiver: Archiver | None = None
@@ -248,7 +248,7 @@ class ReplicaRole(ParticipantOwner):
         self._seed = self._loaded = None
         self._has_loaded.set()
         self._aim(replica.view)
-        for member in self.participant.links.members():
+        for member in self.participant.peers.members():
             self._service.connected(member, now_s)
         self._perform()
         service = self._service
@@ -296,7 +296,7 @@ class ReplicaRole(ParticipantOwner):
         If this process has just been paused, the next tick does the check, after the pending messages are received.
         """
         self._peer_sender.disconnected(member)
-        if self._service is not None and not self.participant.links.is_linked(member):
+        if self._service is not None and not self.participant.peers.is_connected(member):
             now_s = time.monotonic()
             self._replies.disconnected(member)
             self._service.disconnected(member, now_s)
@@ -817,10 +817,10 @@ class Replies:
     """
 
     def __init__(
-        self, links: Links, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
+        self, peers: Peers, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
     ) -> None:
         """If more than ``limit`` messages wait for a client, the connection to that client is closed."""
-        self._links = links
+        self._peers = peers
         self._limit = limit
         self._crowded = crowded
         self._has_room = has_room
@@ -828,24 +828,24 @@ class Replies:
 
     def send(self, messages: list[ToClient]) -> None:
         """Send messages to clients. Each client gets its messages in order, except that urgent ones go first."""
-        links, is_alone = self._links, len(messages) == 1
+        peers, is_alone = self._peers, len(messages) == 1
         for to, message in messages:
             if type(message) in URGENT:
-                links.send(to, encode(message), urgent=True)
+                peers.send(to, encode(message), urgent=True)
             elif self._held and (held := self._held.get(to)) is not None:
                 held.append(message)
                 if len(held) > self._limit:
-                    links.disconnect(to)
+                    peers.disconnect(to)
             else:
                 payload = encode(message)
-                if is_alone and links.send_now(to, payload):
+                if is_alone and peers.send_now(to, payload):
                     return
-                if links.has_room(to):
-                    links.send(to, payload)
+                if peers.has_room(to):
+                    peers.send(to, payload)
                 else:
                     self._held[to] = deque((message,))
                     self._crowded(to)
-                    links.when_room(to, partial(self._go_on, to))
+                    peers.when_room(to, partial(self._go_on, to))
 
     def disconnected(self, client: Member) -> None:
         """Drop the queue of a client whose connection has closed."""
@@ -855,10 +855,10 @@ class Replies:
         held = self._held.get(to)
         if held is None:
             return
-        while held and self._links.has_room(to):
-            self._links.send(to, encode(held.popleft()))
+        while held and self._peers.has_room(to):
+            self._peers.send(to, encode(held.popleft()))
         if held:
-            self._links.when_room(to, partial(self._go_on, to))
+            self._peers.when_room(to, partial(self._go_on, to))
         else:
             del self._held[to]
             self._has_room(to)

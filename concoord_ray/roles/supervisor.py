@@ -40,7 +40,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.roles.directory import Boot
-from concoord_ray.roles.executor_link import ExecutorLink
+from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.memory import MemoryGrowth, MemoryUse
 from concoord_ray.roles.participant import FailStop
 from concoord_ray.roles.slow_log import SlowLog
@@ -87,7 +87,7 @@ class _Watchdog:
         self._growth: MemoryGrowth | None = None
         self._excess = ""
 
-    def must_stop(self, process: ExecutorLink, passed_s: float, *, limits_memory: bool = True) -> bool:
+    def must_stop(self, process: ExecutorProcess, passed_s: float, *, limits_memory: bool = True) -> bool:
         """Return whether a busy process has made no progress within the timeout, or takes too much memory."""
         before, at = self.position, process.position()
         is_same = before is not None and before.step == at.step
@@ -105,7 +105,7 @@ class _Watchdog:
         """Stop watching, since the process is idle or gone."""
         self.position, self.running_s, self._is_hung, self._excess = None, 0.0, False, ""
 
-    def blame(self, process: ExecutorLink, *, may_collect: bool = False) -> Verdict | None:
+    def blame(self, process: ExecutorProcess, *, may_collect: bool = False) -> Verdict | None:
         """Return the verdict on the user code in a process that has died or must stop, or None to retry its work.
 
         A hang is blamed at once, but a death only if it repeats in the same slot and object. A single death proves
@@ -137,20 +137,20 @@ class _Snapshots:
     def __init__(self, timeout_s: float) -> None:
         #: The function that gets the snapshot. None while no snapshot is wanted.
         self.taken: Taken | None = None
-        self.process: ExecutorLink | None = None
+        self.process: ExecutorProcess | None = None
         self.watchdog = _Watchdog(timeout_s)
         self._data = ChunkedBytes()
         #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
         self._faults: list[Verdict] = []
         self._earlier: list[Verdict] = []
 
-    def begin(self, process: ExecutorLink) -> None:
+    def begin(self, process: ExecutorProcess) -> None:
         """Ask ``process``, a fork of the executor, to take the snapshot."""
         self.process = process
         self.watchdog.reset()
         process.send(Save(self._faults, self._earlier))
 
-    def receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
+    def receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of the forked process. ``response`` is None if that process has died or hangs."""
         if type(response) is Piece:
             self._data.write(response.data)
@@ -222,11 +222,11 @@ class Supervisor:
         self._spawn()
 
     def _spawn(self) -> None:
-        self._first = self._executor = ExecutorLink(self._receiver)
+        self._first = self._executor = ExecutorProcess(self._receiver)
         self._executor.spawn(self._boot)
         #: Whether the executor is still importing its modules or loading a snapshot. Its first fork comes after both.
         self.is_starting = True
-        self._standby: ExecutorLink | None = None
+        self._standby: ExecutorProcess | None = None
         self._needs_standby = True
         #: Whether the standby lacks threads that a library has started, since a fork copies none. If such a standby
         #: takes over, ``_reloading`` moves its state to a new interpreter by a snapshot.
@@ -234,8 +234,8 @@ class Supervisor:
         self._reloading: _Snapshots | None = None
         #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
-        #: What the executor is working on: a job, a fork (the link to the new process), or a snapshot to restore.
-        self._pending: Execute | ExecutorLink | ChunkedBytes | None = None
+        #: What the executor is working on: a job, a fork (the new process), or a snapshot to restore.
+        self._pending: Execute | ExecutorProcess | ChunkedBytes | None = None
 
     # Called by the role.
 
@@ -382,7 +382,7 @@ class Supervisor:
         reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
         return Execute(values, self._verdicts, reads, self._keeps_garbage) if values or reads else None
 
-    def _receive(self, process: ExecutorLink, response: ExecutorResponse | None) -> None:
+    def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
         if type(response) is Executed:
             self._executed(response)
@@ -421,7 +421,7 @@ class Supervisor:
 
     def _forked(self, response: Forked) -> None:
         copy, self._pending, self.is_starting = self._pending, None, False
-        assert isinstance(copy, ExecutorLink)
+        assert isinstance(copy, ExecutorProcess)
         if not response.pid or not copy.is_open:
             copy.kill()
             self._fork_failed("its node is short of memory or of processes")
@@ -522,7 +522,7 @@ class Supervisor:
     def _kill_executor(self) -> None:
         self._executor.kill()
         self._watchdog.reset()
-        if isinstance(self._pending, ExecutorLink):
+        if isinstance(self._pending, ExecutorProcess):
             self._pending.kill()
 
 

@@ -257,7 +257,7 @@ def _reduce_object(record: Record) -> Any:
     return (_supplied, ("call", *whose, *args), *state) if make is record.code.cls else reduced
 
 
-class _LinkingPickler(_DataPickler):
+class _CollectionPickler(_DataPickler):
     """A ``_DataPickler`` that also writes references to lists, dicts and sets that belong to the code.
 
     ``reducer_override`` never sees these types, so this class uses ``persistent_id``, which is three times as slow.
@@ -267,7 +267,7 @@ class _LinkingPickler(_DataPickler):
         return self._reference(identity(obj)) if identity(obj) in self.exports else None
 
 
-class _OutOfOrder(_LinkingPickler):
+class _OutOfOrder(_CollectionPickler):
     """Pickles all instances first and their attributes later, except for instances that define how they are restored.
 
     Pickle normally recurses, and sets an object's attributes only after it has restored everything that they refer to.
@@ -380,7 +380,7 @@ class Writer:
         self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
         self._with_collections: set[Code] = set()
-        self._plain, self._linking = _DataPickler(self), _LinkingPickler(self)
+        self._plain, self._for_collections = _DataPickler(self), _CollectionPickler(self)
 
     def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
@@ -407,7 +407,7 @@ class Writer:
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
         self._exports_of(group.codes)
-        pickler = self._plain if self._with_collections.isdisjoint(group.codes) else self._linking
+        pickler = self._plain if self._with_collections.isdisjoint(group.codes) else self._for_collections
         data = None
         try:
             data = self._pickle(pickler, group, value)

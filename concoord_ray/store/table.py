@@ -455,7 +455,7 @@ class ObjectTable:
             mark(command.object_id, f"{record.info.class_name}.{command.method}")
             return run(context, self._invoke, (record, context, command))
         given += (each.info.object_id for each in map(self.keyed, command.family_keys) if each is not None)
-        self._link(record, given)  # A change of the objects among the arguments may make the guard true.
+        self._join_groups(record, given)  # A change of the objects among the arguments may make the guard true.
         parked = record.guards.park(command, condition)
         self._waiting[record.info.object_id] = None
         return parked
@@ -531,7 +531,7 @@ class ObjectTable:
         """
         table = self._table(record)
         arguments = table.arguments(call.args, self._resolver(given), call.values)
-        if given and self._link(record, given):  # The group has other classes now, and perhaps other instances.
+        if given and self._join_groups(record, given):  # The group has other classes now, and perhaps other instances.
             return self._storable_arguments(record, call, [])
         if table.received or table.imported:
             self.add_classes(record.group, table.classes(), table.imported)
@@ -708,7 +708,7 @@ class ObjectTable:
         reached = writer.reached_from(group, filter(is_kept, group.objects), targets).objects
         return [object_id for object_id in group.objects if object_id not in reached]
 
-    def _link(self, record: Record, given: list[int]) -> bool:
+    def _join_groups(self, record: Record, given: list[int]) -> bool:
         """Merge the groups of the objects ``given`` into that of ``record``. Returns whether any was merged."""
         others = dict.fromkeys(self._objects[each].group for each in given)
         others.pop(record.group, None)

@@ -410,19 +410,19 @@ class Rebuild(Reader):
         if not code.is_runnable and full_name in self._names:
             code = self._library.code_of(self._names[full_name])
         elif self._library.load(code).classes:
-            code = self._library.code_of(self._linked(code.cls))
+            code = self._library.code_of(self._rebound(code.cls))
         self._names.update({**code.names, **self._names})
         return self._add(code)
 
-    def _linked(self, cls: Any) -> Any:
+    def _rebound(self, cls: Any) -> Any:
         """Return the old class ``cls``. If it uses a class that is replaced, return a copy that uses the new class."""
         pickled, version = ChunkedBytes(), sent_version(cls)
         StatePickler(pickled).dump(cls)
         others = {name: each for name, each in self._names.items() if version is None or name != version.full_name}
         table = ClassTable(self._by_id, [others], replaces=True)
-        linked = table.load(bytes(pickled))
+        rebound = table.load(bytes(pickled))
         self._by_id.update(table.received)
-        return linked
+        return rebound
 
     def _add(self, code: Code) -> Code:
         if all(each.id != code.id for each in self._codes):
@@ -459,7 +459,7 @@ class Rebuild(Reader):
             return self._use(cls)
         if not code.is_runnable:
             raise OtherPython(name or code.origin, code.stored.python or (), name)
-        return self._use(self._linked(self._library.load(code).classes[class_id]))
+        return self._use(self._rebound(self._library.load(code).classes[class_id]))
 
     def _part(self, code_id: bytes, name: str) -> Any:
         """Return the replacement for a function or variable of the old code that the data refer to.

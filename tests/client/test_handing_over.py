@@ -11,7 +11,7 @@ from concoord_ray.client import calls, leader_client
 from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, PausingTimeout, PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.links import Links, Target
+from concoord_ray.net.peers import Links, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Leading, NotLeader
 from concoord_ray.roles.directory import MembersChanged, Moved

@@ -198,7 +198,7 @@ def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Proc
 def test_each_connected_gateway_is_asked_to_watch_this_process(
     process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process.tracker.participant.links, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
+    monkeypatch.setattr(process.tracker.participant.peers, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
 
     def told() -> list[tuple[int, int]]:
         watches = [message for to, message in process.taken() if to == GATEWAY]

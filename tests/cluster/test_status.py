@@ -18,7 +18,7 @@ from concoord_ray.cluster.records import Plan, Run, Starved
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
-from concoord_ray.roles import executor_link
+from concoord_ray.roles import executor_process
 from concoord_ray.roles.precedence import CpuWaits
 from tests.integration.waiting import until
 from tests.machine.log import calling
@@ -55,7 +55,7 @@ def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_star
         until(lambda: not warnings(ensemble))
 
         ensemble.stop(Role.REPLICA, index)
-        monkeypatch.setattr(executor_link, "_PROGRAM", "import time; time.sleep(60)")
+        monkeypatch.setattr(executor_process, "_PROGRAM", "import time; time.sleep(60)")
         ensemble.start(Role.REPLICA, index)
         until(lambda: ensemble.roles[Role.REPLICA, index]._supervisor.stuck_slot is not None)
         assert warnings(ensemble) == (f"not at full strength without replica {index}.",)

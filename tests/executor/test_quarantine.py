@@ -24,7 +24,7 @@ from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
-from concoord_ray.roles import executor_link
+from concoord_ray.roles import executor_process
 from concoord_ray.roles.memory import MemoryUse
 from concoord_ray.roles.memory import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
@@ -197,7 +197,7 @@ def leave_memory(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:
         taken_bytes = 20 * max(0, use.used_bytes - first.setdefault(pid, use.used_bytes))
         return MemoryUse(use.used_bytes + taken_bytes, (megabytes << 20) - taken_bytes)
 
-    monkeypatch.setattr(executor_link, "memory_use", memory_use)
+    monkeypatch.setattr(executor_process, "memory_use", memory_use)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")

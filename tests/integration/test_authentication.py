@@ -18,7 +18,7 @@ from concoord_ray import MemberStatus
 from concoord_ray.cluster import records
 from concoord_ray.net.connection import Connection
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Dialer
+from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
 from tests.integration.samples import Tally
 from tests.integration.waiting import until

@@ -20,7 +20,7 @@ from concoord_ray.cluster import actors, records
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.connection import Connection
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Dialer
+from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.commands import Entry

@@ -20,7 +20,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import Handle, MemberStatus
 from concoord_ray.net.handshake import PeerIdentity
-from concoord_ray.net.links import Links, Target
+from concoord_ray.net.peers import Links, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Call, Entry, Outcome, decode_plain, encode_message
 from concoord_ray.protocol.messages import NotLeader, Read, Reply
@@ -121,21 +121,21 @@ class Reader:
         until(lambda: self._refused)
         assert not [value for value in self._read if value < max(self._floors.values())]
 
-    # links.LinksOwner
+    # links.PeerHandler
 
-    def link_opened(self, member: Member) -> None:
+    def peer_connected(self, member: Member) -> None:
         self._is_connected.set()
 
-    def link_received(self, member: Member, payloads: list[Any]) -> None:
+    def received_from_peer(self, member: Member, payloads: list[Any]) -> None:
         for message in map(decode, payloads):
             if isinstance(message, Reply) and message.outcome == Outcome.PLAIN:
                 self._read.append(decode_plain(message.payload))
             self._refused += isinstance(message, NotLeader)
 
-    def link_has_room(self, then: Callable[[], None]) -> None:
-        """See ``LinksOwner``."""
+    def peer_has_room(self, then: Callable[[], None]) -> None:
+        """See ``PeerHandler``."""
 
-    def link_closed(self, member: Member) -> None:
+    def peer_disconnected(self, member: Member) -> None:
         self._is_connected.clear()
 
 

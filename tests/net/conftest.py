@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from concoord_ray.net import links
+from concoord_ray.net import peers
 from concoord_ray.net.sockets import new_event_loop
 from tests.net.ends import Loop
 
@@ -21,5 +21,5 @@ def new_loop(request: pytest.FixtureRequest) -> Loop:
 @pytest.fixture(autouse=True)
 def quick_to_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pause before a lost connection is dialed again."""
-    monkeypatch.setattr(links, "_RECONNECT_MIN_S", 0.01)
-    monkeypatch.setattr(links, "_RECONNECT_MAX_S", 0.05)
+    monkeypatch.setattr(peers, "_RECONNECT_MIN_S", 0.01)
+    monkeypatch.setattr(peers, "_RECONNECT_MAX_S", 0.05)

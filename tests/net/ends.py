@@ -9,7 +9,7 @@ from typing import Any
 
 from concoord_ray.net.connection import Connection, Handler
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Dialer, Listener
+from concoord_ray.net.peers import Dialer, Listener
 from concoord_ray.paxos.messages import Member, Role
 
 SECRET = b"s" * 32

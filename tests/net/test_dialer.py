@@ -11,9 +11,9 @@ import socket
 import pytest
 
 from concoord_ray.errors import ConfigurationError, Unauthorized
-from concoord_ray.net import connection, links
+from concoord_ray.net import connection, peers
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Backoff, Dialer, Listener
+from concoord_ray.net.peers import Backoff, Dialer, Listener
 from concoord_ray.paxos.messages import Member, Role
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Pair, Recorder, run, until
 
@@ -95,7 +95,7 @@ def test_a_lost_connection_is_dialed_again(new_loop: Loop) -> None:
 def test_a_connection_that_closes_at_once_is_dialed_again_after_a_pause(
     new_loop: Loop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(links, "_RECONNECT_MIN_S", 1000.0)
+    monkeypatch.setattr(peers, "_RECONNECT_MIN_S", 1000.0)
 
     async def main() -> None:
         async with Pair() as pair:
@@ -197,7 +197,7 @@ def test_a_refused_dialer_reports_the_error_and_waits(
 
 
 def test_a_refused_dialer_retries(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "_REFUSED_RETRY_S", 0.02)
+    monkeypatch.setattr(peers, "_REFUSED_RETRY_S", 0.02)
 
     async def main() -> None:
         failures: list[Exception] = []

@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net import connection, links
+from concoord_ray.net import connection, peers
 from concoord_ray.net.frames import frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, RefusalReason
-from concoord_ray.net.links import Listener
+from concoord_ray.net.peers import Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Pair, Recorder, Stranger, run, until
 
 HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
@@ -101,8 +101,8 @@ def test_a_handshake_may_arrive_byte_by_byte(new_loop: Loop) -> None:
 
 
 def test_unauthenticated_connections_are_limited(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "_MAX_HANDSHAKES", 2)
-    monkeypatch.setattr(links, "_PATIENCE_S", 60.0)
+    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
+    monkeypatch.setattr(peers, "_PATIENCE_S", 60.0)
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 600.0)
 
     async def main() -> None:
@@ -125,8 +125,8 @@ def test_unauthenticated_connections_are_limited(new_loop: Loop, monkeypatch: py
 
 
 def test_silent_connections_make_room_for_new_ones(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "_MAX_HANDSHAKES", 2)
-    monkeypatch.setattr(links, "_PATIENCE_S", 0.1)
+    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
+    monkeypatch.setattr(peers, "_PATIENCE_S", 0.1)
 
     async def main() -> None:
         async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
@@ -146,7 +146,7 @@ def test_silent_connections_make_room_for_new_ones(new_loop: Loop, monkeypatch: 
 
 
 def test_authenticated_connections_do_not_count_for_the_limit(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "_MAX_HANDSHAKES", 1)
+    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 1)
 
     async def main() -> None:
         async with Pair() as pair:
@@ -223,7 +223,7 @@ def test_accepting_is_retried_after_running_out_of_file_descriptors(
         return accept(listening)
 
     monkeypatch.setattr(socket.socket, "accept", failing_accept)
-    monkeypatch.setattr(links, "_ACCEPT_PAUSE_S", 0.01)
+    monkeypatch.setattr(peers, "_ACCEPT_PAUSE_S", 0.01)
 
     async def main() -> None:
         async with Pair() as pair:

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net import connection, handshake, knock, links
+from concoord_ray.net import connection, handshake, knock, peers
 from concoord_ray.net.handshake import Address, RefusalReason
-from concoord_ray.net.links import Dialer, Listener
+from concoord_ray.net.peers import Dialer, Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Recorder, Stranger, run, until
 from tests.support.certificates import use
 
@@ -148,9 +148,9 @@ def test_connections_without_tls_are_refused_by_a_tls_port(
     assert contexts is not None
 
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(links, "HANDSHAKE_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(links, "_PATIENCE_S", 0.01)
-    monkeypatch.setattr(links, "_MAX_HANDSHAKES", 2)
+    monkeypatch.setattr(peers, "HANDSHAKE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(peers, "_PATIENCE_S", 0.01)
+    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
 
     async def main() -> None:
         async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:

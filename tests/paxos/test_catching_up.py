@@ -22,7 +22,7 @@ def beat(one: Replica, now_s: float, decided: int = 100) -> list[int]:
 
 
 def test_a_page_of_decisions_is_not_requested_again_too_soon() -> None:
-    """Otherwise copies fill a link on which a page takes longer than the time between heartbeats."""
+    """Otherwise copies fill a connection on which a page takes longer than the time between heartbeats."""
     one = follower()
     assert beat(one, 1.0) == [0]
     times = [1.0 + count * BEAT_S for count in range(1, 40)]

@@ -18,11 +18,11 @@ SECOND = view(epoch=1, first_slot=5)
 TIMEOUT_S = CONFIG.election_timeout_s
 
 
-def entered(config: Config = CONFIG, linked: tuple[int, ...] = (1, 2), durable_slot: int = 5) -> Replica:
+def entered(config: Config = CONFIG, connected: tuple[int, ...] = (1, 2), durable_slot: int = 5) -> Replica:
     """Return a leader that has just ended phase 1 of the second epoch, at time 0."""
     one = Replica(replica(0), SECOND, config, noop=NOOP, rng=random.Random(0), now_s=0.0)
     one.set_members(tuple(map(acceptor, range(3))), tuple(map(replica, range(3))))
-    for index in linked:
+    for index in connected:
         one.connected(replica(index), 0.0)
     one.learner.jump(SECOND.first_slot)
     one.truncation.applied_slot = SECOND.first_slot
@@ -52,10 +52,10 @@ def test_a_leader_proposes_nothing_before_the_others_have_entered_the_epoch() ->
 
 
 def test_a_leader_does_not_wait_for_absent_replicas() -> None:
-    one = entered(linked=(1,))
+    one = entered(connected=(1,))
     tell(one, 1)
     assert one.leader.may_propose
-    assert entered(linked=()).truncation.progress == {}
+    assert entered(connected=()).truncation.progress == {}
     one = entered()
     tell(one, 1)
     one.disconnected(replica(2), 0.02)
@@ -175,7 +175,7 @@ def test_the_next_view_waits_for_snapshots_on_two_disks() -> None:
 
 def test_without_other_replicas_the_next_view_waits_only_for_the_leaders_disk() -> None:
     """Its acceptors must be replaced even if the other replicas are lost for good."""
-    one = entered(linked=(), durable_slot=0)
+    one = entered(connected=(), durable_slot=0)
     one.leader.is_held = False
     assert not next_view_is_proposed(one, 1.0)
     one.truncation.durable_slot = 5

@@ -17,11 +17,11 @@ SHORT = replace(CONFIG, max_log_bytes=100)
 PATIENCE = math.ceil(TIMEOUT_S / HEARTBEAT_S)
 
 
-def leading(linked: tuple[int, ...] = (1, 2)) -> Replica:
+def leading(connected: tuple[int, ...] = (1, 2)) -> Replica:
     """Return a replica that has just become leader, with a long log, at time 0."""
     one = Replica(replica(0), view(), SHORT, noop=NOOP, rng=random.Random(0), now_s=0.0)
     one.set_members(tuple(map(acceptor, range(3))), tuple(map(replica, range(3))))
-    for index in linked:
+    for index in connected:
         one.connected(replica(index), 0.0)
     one.learner.learn(0, b"x" * 60, is_final=True)
     one.truncation.applied_slot = 1
@@ -67,7 +67,7 @@ def test_a_new_leader_leaves_no_replica_out_that_answers() -> None:
 
 
 def test_replicas_whose_connections_are_not_open_yet_stay_in_the_view() -> None:
-    one = leading(linked=())
+    one = leading(connected=())
     now_s = lead(one, 0.0, PATIENCE // 2, answering=())
     lead(one, now_s, 5 * PATIENCE, answering=(1, 2))
     assert replicas_proposed(one) == []
@@ -82,7 +82,7 @@ def test_a_replica_silent_for_an_election_timeout_is_left_out() -> None:
 
 
 def test_a_replica_missing_from_the_directory_is_left_out_much_later() -> None:
-    one = leading(linked=(1,))
+    one = leading(connected=(1,))
     one.set_members(tuple(map(acceptor, range(3))), tuple(map(replica, range(2))))
     now_s = lead(one, 0.0, 5 * PATIENCE, answering=(1,))
     assert replicas_proposed(one) == []

@@ -58,7 +58,7 @@ async def check_it_answers_after_the_manifest(it: Boot, monkeypatch: pytest.Monk
             assert votes.manifest == manifest_of(it, view)
             sent.append(payload)
 
-    monkeypatch.setattr(role.participant.links, "send", send)
+    monkeypatch.setattr(role.participant.peers, "send", send)
     await role.start()
     asking = P1a(view, Ballot(1, 0, 1), 0)
     role.receive(LEADER, [asking])
@@ -99,7 +99,7 @@ def test_an_acceptor_first_writes_the_settings_that_a_restart_has_changed(
 async def check_it_answers_without_discovery(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
     role = AcceptorRole(it, PLACE, Undecided())
     sent: list[Member] = []
-    monkeypatch.setattr(role.participant.links, "send", lambda to, _, **__: sent.append(to))
+    monkeypatch.setattr(role.participant.peers, "send", lambda to, _, **__: sent.append(to))
     await role.start()
     role.receive(LEADER, [P1a(view_of(role), Ballot(1, 0, 1), 0)])
     await until(lambda: LEADER in sent)

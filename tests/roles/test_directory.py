@@ -30,7 +30,7 @@ class Listener:
     def __init__(self) -> None:
         self.directory_cache = DirectoryCache(SILENT_AFTER_S, FORGET_AFTER_S)
         self.now_s = 1000.0
-        self.linked: set[Member] = set()
+        self.connected: set[Member] = set()
 
     def hear(
         self, *named: Member, by: Iterable[Member] = (REGISTRY,), for_s: float = 0.0, view: View | None = None
@@ -40,7 +40,7 @@ class Listener:
         while True:
             for registry in by:
                 told = Directory(tuple(report(member, view) for member in (registry, *named)))
-                self.directory_cache.told(registry, told, self.now_s, self.linked.__contains__)
+                self.directory_cache.told(registry, told, self.now_s, self.connected.__contains__)
             if self.now_s >= until_s:
                 return
             self.now_s += EVERY_S
@@ -111,10 +111,10 @@ def test_a_lost_registry_does_not_keep_a_member_known(process: Listener) -> None
 
 
 def test_connected_members_stay_known_and_for_a_while_afterwards(process: Listener) -> None:
-    process.linked.add(GATEWAY)
+    process.connected.add(GATEWAY)
     process.hear(for_s=3 * FORGET_AFTER_S)
     assert process.knows(GATEWAY)
-    process.linked.clear()
+    process.connected.clear()
     process.hear(for_s=FORGET_AFTER_S - 2 * EVERY_S)
     assert process.knows(GATEWAY)
     process.hear(for_s=2 * EVERY_S)

@@ -78,11 +78,11 @@ def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
             await participant.start()
             await until(lambda: bool(owner.faults))
         for _ in range(2):
-            participant.link_opened(PEER)
-            participant.link_received(PEER, [encode(Leading())])
-            participant.link_received(PEER, [encode(Directory(()))])
-            participant.link_has_room(lambda: owner.tick(0.0))
-            participant.link_closed(PEER)
+            participant.peer_connected(PEER)
+            participant.received_from_peer(PEER, [encode(Leading())])
+            participant.received_from_peer(PEER, [encode(Directory(()))])
+            participant.peer_has_room(lambda: owner.tick(0.0))
+            participant.peer_disconnected(PEER)
         await participant.stop()
 
     owner = Fragile(where)
@@ -99,7 +99,7 @@ def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
     async def scenario() -> None:
         participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner)
         for payload in nonsense:
-            participant.link_received(PEER, [payload, encode(Leading())])
+            participant.received_from_peer(PEER, [payload, encode(Leading())])
         await participant.stop()
 
     owner = Fragile("nowhere")
@@ -171,12 +171,12 @@ def ends(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return reasons
 
 
-def test_a_broken_replica_ends_its_process_though_closing_its_links_fails(
+def test_a_broken_replica_ends_its_process_though_closing_its_connections_fails(
     ends: list[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario() -> None:
         role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), process_info(), NoDiscovery())
-        monkeypatch.setattr(role.participant.links, "close", fail)
+        monkeypatch.setattr(role.participant.peers, "close", fail)
         role.broken(StorageFailed("no space"))
         assert ends == []
         leaving = role.participant._leaving

@@ -76,7 +76,7 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     second = client.submit(pair.increment, wait_s=0.0)
     until(client.tracker.is_handing_over)
     may_upload.set()
-    until(lambda: pair.new.participant.me in client.tracker.participant.links.members())
+    until(lambda: pair.new.participant.me in client.tracker.participant.peers.members())
 
     release, leadership, began_s = pair.last(), client.tracker.requests._leadership, time.monotonic()
     until(lambda: pair.green._run(pair.new.expect_seed(release.number)) or (leadership._progress_at_s or 0) > began_s)

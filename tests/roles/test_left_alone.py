@@ -29,7 +29,7 @@ class Silent(NoDiscovery):
 def test_a_stopped_member_ends_its_process_if_it_is_not_killed(
     monkeypatch: pytest.MonkeyPatch, of: type[AcceptorRole] | type[ReplicaRole] | type[RegistryRole]
 ) -> None:
-    """It can take part again only as a new process, since its links are closed."""
+    """It can take part again only as a new process, since its connections are closed."""
     ended: list[Member] = []
     role = {AcceptorRole: Role.ACCEPTOR, ReplicaRole: Role.REPLICA, RegistryRole: Role.REGISTRY}[of]
 

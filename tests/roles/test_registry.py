@@ -83,8 +83,8 @@ async def an_acceptor(ray: Ray) -> AcceptorRole:
 
 def silence(role: AcceptorRole | RegistryRole, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stop a role from sending anything; its connections stay open."""
-    monkeypatch.setattr(role.participant.links, "send", lambda *_: False)
-    monkeypatch.setattr(role.participant.links, "broadcast", lambda *_: None)
+    monkeypatch.setattr(role.participant.peers, "send", lambda *_: False)
+    monkeypatch.setattr(role.participant.peers, "broadcast", lambda *_: None)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -97,7 +97,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def listed(registry: RegistryRole, watcher: AcceptorRole) -> Member | None:
     """Return the acceptor that the registry lists, as another member knows it."""
-    assert registry.participant.me in watcher.participant.links.members()
+    assert registry.participant.me in watcher.participant.peers.members()
     found = watcher.participant.directory.find(Role.ACCEPTOR, 0)
     return None if found is None else found.member
 
@@ -112,7 +112,7 @@ def test_the_registry_lists_the_incarnation_that_reports(monkeypatch: pytest.Mon
         first = await an_acceptor(ray)
         await until(lambda: first.participant.directory.find(Role.ACCEPTOR, 0) is not None)
         second = await an_acceptor(ray)
-        await until(lambda: registry.participant.me in second.participant.links.members())
+        await until(lambda: registry.participant.me in second.participant.peers.members())
         await asyncio.sleep(2 * SILENT_AFTER_S)
         assert listed(registry, second) == first.participant.me
         silence(first, monkeypatch)
@@ -148,13 +148,13 @@ def test_a_member_leaves_a_silent_registry_for_its_successor(monkeypatch: pytest
     async def test(ray: Ray) -> None:
         first = await a_registry(ray)
         acceptor = await an_acceptor(ray)
-        await until(lambda: first.participant.me in acceptor.participant.links.members())
+        await until(lambda: first.participant.me in acceptor.participant.peers.members())
         second = await a_registry(ray)
         monkeypatch.setattr(registry_module, "exit_broken", lambda *_: None)
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert acceptor.participant.links.members() == [first.participant.me]
+        assert acceptor.participant.peers.members() == [first.participant.me]
         silence(first, monkeypatch)
-        await until(lambda: acceptor.participant.links.members() == [second.participant.me])
+        await until(lambda: acceptor.participant.peers.members() == [second.participant.me])
         for role in (acceptor, first, second):
             await role.stop()
 
@@ -187,14 +187,14 @@ def test_a_gateway_stops_dialling_a_stopped_replica() -> None:
         await replica.start()
         gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
         await gateway.start()
-        await until(lambda: gateway.participant.links.is_linked(replica.me))
+        await until(lambda: gateway.participant.peers.is_connected(replica.me))
         await replica.stop()
         await registry.stop()
         await asyncio.sleep(2 * FORGET_AFTER_S)
         registry = await a_registry(ray)
-        await until(lambda: registry.participant.me in gateway.participant.links.members())
-        assert list(gateway.participant.links.targets(Role.REPLICA)) == [replica.me]
-        await until(lambda: not gateway.participant.links.targets(Role.REPLICA))
+        await until(lambda: registry.participant.me in gateway.participant.peers.members())
+        assert list(gateway.participant.peers.targets(Role.REPLICA)) == [replica.me]
+        await until(lambda: not gateway.participant.peers.targets(Role.REPLICA))
         assert gateway.participant.directory.find(Role.REPLICA, 0) is None
         await gateway.stop()
         await registry.stop()

@@ -80,9 +80,9 @@ def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
     async def main() -> None:
         role = replica()
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
-        role.participant.links.opened(old)
+        role.participant.peers.opened(old)
         assert old.sent == [NotLeader(None, has_quorum=True)]
-        role.participant.links.opened(new)
+        role.participant.peers.opened(new)
         assert new.sent == [NotLeader(None, has_quorum=True)]
         assert len(old.sent) == 1
 
@@ -92,14 +92,14 @@ def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
 def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     async def main() -> None:
         role = replica()
-        links, replies, service = role.participant.links, role._replies, role._service
+        peers, replies, service = role.participant.peers, role._replies, role._service
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
-        links.opened(old)
+        peers.opened(old)
         old.has_room = False
         replies.send([(CLIENT, answer(1))])
         assert CLIENT in service._crowded
-        links.opened(new)
-        links.closed(old, None)
+        peers.opened(new)
+        peers.closed(old, None)
         replies.send([(CLIENT, answer(2))])
         assert new.sent[1:] == [answer(2)]
         assert not service._crowded

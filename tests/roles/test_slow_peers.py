@@ -24,8 +24,8 @@ LARGE = b"x" * (1 << 20)
 BALLOT = Ballot(1, 0, 7)
 
 
-class FakeLinks:
-    """Stands for ``Links``: the test sets which connections are full; sent messages are recorded."""
+class FakePeers:
+    """Stands for ``Peers``: the test sets which connections are full; sent messages are recorded."""
 
     def __init__(self) -> None:
         self.crowded: set[Member] = set()
@@ -56,7 +56,7 @@ class FakeLinks:
     def send_now(self, to: Member, payload: bytes) -> bool:
         return False
 
-    def send_position(self, to: Member) -> FakeLinks:
+    def send_position(self, to: Member) -> FakePeers:
         return self
 
     def disconnect(self, member: Member) -> None:
@@ -66,8 +66,8 @@ class FakeLinks:
 # Replies to clients.
 
 
-def replies(links: Any, told: list[tuple[str, Member]], limit: int = 100) -> Replies:
-    return Replies(links, limit, lambda who: told.append(("crowded", who)), lambda who: told.append(("room", who)))
+def replies(peers: Any, told: list[tuple[str, Member]], limit: int = 100) -> Replies:
+    return Replies(peers, limit, lambda who: told.append(("crowded", who)), lambda who: told.append(("room", who)))
 
 
 def answer(seq: int) -> ServiceMessage:
@@ -75,66 +75,66 @@ def answer(seq: int) -> ServiceMessage:
 
 
 def test_only_replies_to_slow_clients_wait() -> None:
-    links, told = FakeLinks(), list[tuple[str, Member]]()
-    one = replies(links, told)
-    links.crowded.add(SLOW)
+    peers, told = FakePeers(), list[tuple[str, Member]]()
+    one = replies(peers, told)
+    peers.crowded.add(SLOW)
     for seq in (1, 2, 3):
         one.send([(SLOW, answer(seq))])
         one.send([(QUICK, answer(seq))])
-    assert links.sent == [(QUICK, answer(seq)) for seq in (1, 2, 3)]
+    assert peers.sent == [(QUICK, answer(seq)) for seq in (1, 2, 3)]
     assert told == [("crowded", SLOW)]
-    links.crowded.clear()
+    peers.crowded.clear()
     one.send([(SLOW, answer(4))])  # Behind the others.
-    links.wanted[SLOW]()
-    assert links.sent[3:] == [(SLOW, answer(seq)) for seq in (1, 2, 3, 4)]
+    peers.wanted[SLOW]()
+    assert peers.sent[3:] == [(SLOW, answer(seq)) for seq in (1, 2, 3, 4)]
     assert told == [("crowded", SLOW), ("room", SLOW)]
 
 
 def test_replies_to_a_disconnected_client_are_dropped() -> None:
-    links, told = FakeLinks(), list[tuple[str, Member]]()
-    one = replies(links, told)
-    links.crowded.add(SLOW)
+    peers, told = FakePeers(), list[tuple[str, Member]]()
+    one = replies(peers, told)
+    peers.crowded.add(SLOW)
     one.send([(SLOW, answer(1))])
     one.disconnected(SLOW)
-    links.crowded.clear()
-    links.wanted[SLOW]()
-    assert links.sent == []
+    peers.crowded.clear()
+    peers.wanted[SLOW]()
+    assert peers.sent == []
 
 
 def test_the_renewal_of_a_lease_overtakes_waiting_replies() -> None:
-    links, told = FakeLinks(), list[tuple[str, Member]]()
-    one = replies(links, told)
-    links.crowded.add(SLOW)
+    peers, told = FakePeers(), list[tuple[str, Member]]()
+    one = replies(peers, told)
+    peers.crowded.add(SLOW)
     one.send([(SLOW, answer(1))])
     one.send([(SLOW, Kept(5, 77))])
-    assert links.sent == [(SLOW, Kept(5, 77))]
-    assert links.urgent == [True]
+    assert peers.sent == [(SLOW, Kept(5, 77))]
+    assert peers.urgent == [True]
 
 
 def test_a_client_with_too_many_unread_replies_is_disconnected() -> None:
-    links, told = FakeLinks(), list[tuple[str, Member]]()
-    one = replies(links, told, limit=10)
-    links.crowded.add(SLOW)
+    peers, told = FakePeers(), list[tuple[str, Member]]()
+    one = replies(peers, told, limit=10)
+    peers.crowded.add(SLOW)
     for seq in range(11):
         one.send([(SLOW, answer(seq))])
-    assert links.closed == [SLOW]
+    assert peers.closed == [SLOW]
 
 
 # Large values to peers.
 
 
-def to_peers(links: FakeLinks) -> PeerSender:
-    return PeerSender(links, 0.25)
+def to_peers(peers: FakePeers) -> PeerSender:
+    return PeerSender(peers, 0.25)
 
 
 def sent_to(
-    links: FakeLinks, sender: PeerSender, message: Any, now_s: float, to: tuple[Member, ...] = (QUICK,)
+    peers: FakePeers, sender: PeerSender, message: Any, now_s: float, to: tuple[Member, ...] = (QUICK,)
 ) -> list[Member]:
     """Send a message, and return the members that it went to."""
-    links.sent.clear()
+    peers.sent.clear()
     sender.send([Send(to, message)], now_s)
-    assert all(sent == message for _, sent in links.sent)
-    return [member for member, _ in links.sent]
+    assert all(sent == message for _, sent in peers.sent)
+    return [member for member, _ in peers.sent]
 
 
 @pytest.mark.parametrize(
@@ -146,76 +146,76 @@ def sent_to(
     ],
 )
 def test_a_large_value_is_not_sent_over_a_full_connection(message: Any) -> None:
-    links = FakeLinks()
-    links.crowded.add(SLOW)
-    sender = to_peers(links)
-    assert sent_to(links, sender, message, 0.0, (SLOW, QUICK)) == [QUICK]
-    links.crowded.clear()
-    assert sent_to(links, sender, message, 0.25, (SLOW, QUICK)) == [SLOW]
+    peers = FakePeers()
+    peers.crowded.add(SLOW)
+    sender = to_peers(peers)
+    assert sent_to(peers, sender, message, 0.0, (SLOW, QUICK)) == [QUICK]
+    peers.crowded.clear()
+    assert sent_to(peers, sender, message, 0.25, (SLOW, QUICK)) == [SLOW]
 
 
 def test_a_small_value_is_always_sent() -> None:
-    links = FakeLinks()
-    links.crowded.add(SLOW)
-    sender, message = to_peers(links), P2a(0, BALLOT, 5, b"small")
-    assert [sent_to(links, sender, message, now_s, (SLOW,)) for now_s in (0.0, 0.1)] == [[SLOW], [SLOW]]
+    peers = FakePeers()
+    peers.crowded.add(SLOW)
+    sender, message = to_peers(peers), P2a(0, BALLOT, 5, b"small")
+    assert [sent_to(peers, sender, message, now_s, (SLOW,)) for now_s in (0.0, 0.1)] == [[SLOW], [SLOW]]
 
 
 def test_a_large_value_is_repeated_after_a_while_or_a_lost_connection() -> None:
-    links = FakeLinks()
-    sender = to_peers(links)
+    peers = FakePeers()
+    sender = to_peers(peers)
     one, other = P2a(0, BALLOT, 5, LARGE), P2a(0, BALLOT, 6, LARGE)
-    assert sent_to(links, sender, one, 0.0) == sent_to(links, sender, other, 0.0) == [QUICK]
-    assert sent_to(links, sender, one, 100.0) == sent_to(links, sender, other, 100.0) == []
-    links.has_left = True
-    assert sent_to(links, sender, one, 101.0) == sent_to(links, sender, one, 102.9) == []
-    links.has_left = False
-    assert sent_to(links, sender, one, 103.1) == [QUICK]
-    assert sent_to(links, sender, one, 106.0) == []
+    assert sent_to(peers, sender, one, 0.0) == sent_to(peers, sender, other, 0.0) == [QUICK]
+    assert sent_to(peers, sender, one, 100.0) == sent_to(peers, sender, other, 100.0) == []
+    peers.has_left = True
+    assert sent_to(peers, sender, one, 101.0) == sent_to(peers, sender, one, 102.9) == []
+    peers.has_left = False
+    assert sent_to(peers, sender, one, 103.1) == [QUICK]
+    assert sent_to(peers, sender, one, 106.0) == []
     sender.disconnected(QUICK)
-    assert sent_to(links, sender, one, 106.0) == [QUICK]
+    assert sent_to(peers, sender, one, 106.0) == [QUICK]
 
 
 def test_decisions_are_not_repeated_while_their_first_slot_is_on_its_way() -> None:
     """A heartbeat overtakes the decisions that it counts, so a follower asks for decisions that are on their way."""
-    links = FakeLinks()
-    sender = to_peers(links)
-    assert sent_to(links, sender, Decisions(0, 5, (LARGE, LARGE), 7), 0.0) == [QUICK]
-    assert sent_to(links, sender, Decisions(0, 6, (LARGE, LARGE), 8), 0.1) == []
-    assert sent_to(links, sender, Decisions(0, 7, (LARGE,), 8), 0.1) == [QUICK]
-    assert sent_to(links, sender, P2a(0, BALLOT, 5, LARGE), 0.1) == [QUICK]
+    peers = FakePeers()
+    sender = to_peers(peers)
+    assert sent_to(peers, sender, Decisions(0, 5, (LARGE, LARGE), 7), 0.0) == [QUICK]
+    assert sent_to(peers, sender, Decisions(0, 6, (LARGE, LARGE), 8), 0.1) == []
+    assert sent_to(peers, sender, Decisions(0, 7, (LARGE,), 8), 0.1) == [QUICK]
+    assert sent_to(peers, sender, P2a(0, BALLOT, 5, LARGE), 0.1) == [QUICK]
 
 
 def test_the_cost_of_a_value_does_not_grow_with_those_on_their_way() -> None:
-    links = FakeLinks()
-    sender = to_peers(links)
+    peers = FakePeers()
+    sender = to_peers(peers)
     values = [P2a(0, BALLOT, slot, LARGE[: 70 << 10]) for slot in range(300)]
     for value in values:
-        assert sent_to(links, sender, value, 0.0) == [QUICK]
-    assert all(sent_to(links, sender, value, 0.1) == [] for value in values)
-    assert links.looks <= 2 * len(values)
-    links.has_left = True
-    assert sent_to(links, sender, values[0], 0.2) == []
-    assert links.looks <= 3 * len(values) + 1
-    assert all(sent_to(links, sender, value, 2.3) == [QUICK] for value in values)
+        assert sent_to(peers, sender, value, 0.0) == [QUICK]
+    assert all(sent_to(peers, sender, value, 0.1) == [] for value in values)
+    assert peers.looks <= 2 * len(values)
+    peers.has_left = True
+    assert sent_to(peers, sender, values[0], 0.2) == []
+    assert peers.looks <= 3 * len(values) + 1
+    assert all(sent_to(peers, sender, value, 2.3) == [QUICK] for value in values)
 
 
 def test_decisions_that_left_later_are_remembered_longer() -> None:
-    links = FakeLinks()
-    sender = to_peers(links)
-    assert sent_to(links, sender, Decisions(0, 5, (LARGE, LARGE), 7), 0.0) == [QUICK]
-    links.has_left = True
-    assert sent_to(links, sender, Decisions(0, 4, (LARGE, LARGE, LARGE), 7), 1.0) == [QUICK]
-    assert sent_to(links, sender, Decisions(0, 6, (LARGE,), 7), 2.5) == []
-    assert sent_to(links, sender, Decisions(0, 6, (LARGE,), 7), 5.0) == [QUICK]
+    peers = FakePeers()
+    sender = to_peers(peers)
+    assert sent_to(peers, sender, Decisions(0, 5, (LARGE, LARGE), 7), 0.0) == [QUICK]
+    peers.has_left = True
+    assert sent_to(peers, sender, Decisions(0, 4, (LARGE, LARGE, LARGE), 7), 1.0) == [QUICK]
+    assert sent_to(peers, sender, Decisions(0, 6, (LARGE,), 7), 2.5) == []
+    assert sent_to(peers, sender, Decisions(0, 6, (LARGE,), 7), 5.0) == [QUICK]
 
 
 def test_heartbeats_and_pings_are_urgent_and_values_are_not() -> None:
-    links = FakeLinks()
-    sender = to_peers(links)
+    peers = FakePeers()
+    sender = to_peers(peers)
     for message in (P2a(0, BALLOT, 5, b"v"), Heartbeat(0, BALLOT, 5, 0), Ping(0, 1, 0), Decisions(0, 5, (b"v",), 6)):
-        sent_to(links, sender, message, 0.0)
-    assert links.urgent == [False, True, True, False]
+        sent_to(peers, sender, message, 0.0)
+    assert peers.urgent == [False, True, True, False]
 
 
 # Requests to the leader.
@@ -230,19 +230,19 @@ def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypatch: py
                 client.requests.submit(Request(Entry(7, seq, (), b"")), 0.0)
             client.perform()
 
-        links = FakeLinks()
-        monkeypatch.setattr(client.participant.links, "has_room", links.has_room)
-        monkeypatch.setattr(client.participant.links, "when_room", links.when_room)
+        peers = FakePeers()
+        monkeypatch.setattr(client.participant.peers, "has_room", peers.has_room)
+        monkeypatch.setattr(client.participant.peers, "when_room", peers.when_room)
         client.connected(LEADER)
         client.receive(LEADER, [Leading()])
-        links.crowded.add(LEADER)
+        peers.crowded.add(LEADER)
         submit(0, 1, 2)
         assert sent == []
-        links.crowded.clear()
-        links.wanted[LEADER]()
+        peers.crowded.clear()
+        peers.wanted[LEADER]()
         assert [message.entry.seq for _, message in sent if isinstance(message, Request)] == [0, 1, 2]
         # Messages held for a former leader go to the next one.
-        links.crowded.add(LEADER)
+        peers.crowded.add(LEADER)
         submit(3)
         other = Member(Role.REPLICA, 1, 18)
         sent.clear()

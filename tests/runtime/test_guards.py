@@ -437,7 +437,7 @@ def test_objects_that_share_state_through_a_deleted_one_still_wake_each_other(is
 
 
 def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
-    """The cost of a call must not grow with the number of objects that are linked to its object."""
+    """The cost of a call must not grow with the number of objects in its object's group."""
     log = Log()
     client = log.open()
     hub = client.create(Feeder)
@@ -469,8 +469,8 @@ def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
     assert table.group(hub) is None
 
 
-def test_reads_do_not_link_objects() -> None:
-    """Reads run on the leader alone. Links would wake calls there that still wait on the other replicas."""
+def test_reads_do_not_join_groups() -> None:
+    """Reads run on the leader alone. Joining would wake calls there that still wait on the other replicas."""
     log = Log()
     client = log.open()
     feeder, buffer = client.create(Feeder), client.create(Buffer)

@@ -467,7 +467,7 @@ def test_replies_that_an_earlier_release_has_digested_are_not_compared() -> None
 
 
 def mark_leader_diverged(cluster: Cluster) -> int:
-    """Mark the leader's state as wrong, and cut its links to the other replicas, so that no snapshot reaches it."""
+    """Mark the leader's state as wrong, and cut it off from the other replicas, so that no snapshot reaches it."""
     wrong = cluster.leader
     others = tuple(node.me for node in cluster.nodes.values() if node is not wrong)
     for other in others:

@@ -1,4 +1,4 @@
-"""Snapshots between replicas: their transfer in chunks over lossy links, and the schedule of those on disk."""
+"""Snapshots between replicas: their transfer in chunks over a lossy network, and the schedule of those on disk."""
 
 from __future__ import annotations
 
@@ -122,8 +122,8 @@ def asked_at(sink: SnapshotSink, until_s: float) -> list[float]:
     return [now_s for now_s in times if sink.tick(0, (ONE,), now_s)]
 
 
-def test_chunks_are_not_requested_again_too_soon_over_slow_links() -> None:
-    """Otherwise copies fill a link on which a chunk takes longer than the pause between requests."""
+def test_chunks_are_not_requested_again_too_soon_over_a_slow_network() -> None:
+    """Otherwise copies fill a connection on which a chunk takes longer than the pause between requests."""
     sink, one = SnapshotSink(CONFIG), source()
     pull = begun(sink, one)
     chunk = one.pull(ME, pull, 0, 50, 0.0)

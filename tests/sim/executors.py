@@ -19,7 +19,7 @@ _IDLE = Position(0, 0, 0, 0, "", FaultKind.OTHER, False)
 
 
 class SimulatedExecutor:
-    """Stands for ``roles.executor_link.ExecutorLink``. A fork is the list of requests that led to the state."""
+    """Stands for ``roles.executor_process.ExecutorProcess``. A fork is the list of requests that led to the state."""
 
     #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
     running: ClassVar[SimulatedExecutor | None] = None

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from tests.sim.clock import Scheduler
 from tests.sim.host import Host, HostState
-from tests.sim.network import Links
+from tests.sim.network import Routes
 from tests.sim.trace import Trace
 
 
@@ -109,7 +109,7 @@ class AnyNetwork(Protocol):
 
     scheduler: Scheduler
     trace: Trace
-    links: Links
+    routes: Routes
 
     def calm(self) -> None:
         """From now on nothing is lost, duplicated or slow by chance."""
@@ -225,7 +225,7 @@ class Nemesis:
         for host in self._cluster.hosts():
             if host.state is HostState.DOWN:
                 self._cluster.restart(host)
-        self._network.links.repair_all()
+        self._network.routes.repair_all()
         self._network.trace.log("nemesis", "all healed")
 
     def _strike(self, fault: Fault) -> None:
@@ -252,7 +252,7 @@ class Nemesis:
         if any(name not in hosts for name in fault.victims):
             raise ValueError(f"{fault}: no such host; there are {', '.join(hosts)}")
         if fault.kind in (FaultKind.PARTITION, FaultKind.MUTE, FaultKind.DEAFEN, FaultKind.CLOG):
-            return self._inflict_on_links(fault, list(hosts))
+            return self._inflict_on_routes(fault, list(hosts))
         if fault.kind is FaultKind.RESIZE:
             self._cluster.resize()
             return _nothing
@@ -274,19 +274,19 @@ class Nemesis:
         host.clock.drift(int(fault.amount))
         return lambda: host.clock.drift(host.clock.own_drift_ppm)
 
-    def _inflict_on_links(self, fault: Fault, hosts: list[str]) -> Callable[[], None] | None:
-        links, rest = self._network.links, [name for name in hosts if name not in fault.victims]
+    def _inflict_on_routes(self, fault: Fault, hosts: list[str]) -> Callable[[], None] | None:
+        routes, rest = self._network.routes, [name for name in hosts if name not in fault.victims]
         if not rest and fault.kind is not FaultKind.CLOG:
             return None
         if fault.kind is FaultKind.PARTITION:
-            number = links.partition(fault.victims, rest)
+            number = routes.partition(fault.victims, rest)
         elif fault.kind is FaultKind.MUTE:
-            number = links.cut((fault.victims[0], name) for name in rest)
+            number = routes.cut((fault.victims[0], name) for name in rest)
         elif fault.kind is FaultKind.DEAFEN:
-            number = links.cut((name, fault.victims[0]) for name in rest)
+            number = routes.cut((name, fault.victims[0]) for name in rest)
         else:
-            number = links.clog([(fault.victims[0], fault.victims[-1])])
-        return lambda: links.repair(number)
+            number = routes.clog([(fault.victims[0], fault.victims[-1])])
+        return lambda: routes.repair(number)
 
     def _pause(self, host: Host) -> Callable[[], None] | None:
         if host.state is not HostState.UP:

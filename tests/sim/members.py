@@ -44,7 +44,7 @@ from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.directory import Boot, ProcessInfo
-from concoord_ray.roles.executor_link import ExecutorLink
+from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.participant import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
@@ -63,19 +63,19 @@ from tests.support.payloads import joined
 class WatchedNode(Participant):
     """Writes the trace."""
 
-    def link_opened(self, member: Member) -> None:
+    def peer_connected(self, member: Member) -> None:
         self._trace(f"connected to {member}")
-        super().link_opened(member)
+        super().peer_connected(member)
 
-    def link_received(self, member: Member, payloads: list[Payload]) -> None:
+    def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         process = Process.current
         what = "; ".join(process.tcp.describe(joined(each)) for each in payloads)
         process.host.trace.log(str(self.me), f"from {member}: {what}")
-        super().link_received(member, payloads)
+        super().received_from_peer(member, payloads)
 
-    def link_closed(self, member: Member) -> None:
+    def peer_disconnected(self, member: Member) -> None:
         self._trace(f"connection to {member} closed")
-        super().link_closed(member)
+        super().peer_disconnected(member)
 
     def _trace(self, event: str) -> None:
         Process.current.host.trace.log(str(self.me), event)
@@ -433,7 +433,7 @@ WATCHED: dict[Any, Any] = {
     StateMachine: WatchedMachine,
     Calls: WatchedCalls,
     Comparison: WatchedComparison,
-    ExecutorLink: SimulatedExecutor,
+    ExecutorProcess: SimulatedExecutor,
     real_fault_of: _fault_of,
 }
 

@@ -4,12 +4,12 @@
 order and reliable while a connection is up, both ends told when it opens or closes, messages in flight lost then.
 Messages are bytes, so that no two hosts ever share an object.
 
-**Links** between hosts can be broken. A **cut** link loses what is sent over it, a **clogged** one holds it until it is
-unclogged. Faults overlap freely: a link is cut as long as any cut covers it. Faults hold for hosts, not for members: a
+**Routes** between hosts can be broken. A **cut** route loses what is sent over it, a **clogged** one holds it until it is
+unclogged. Faults overlap freely: a route is cut as long as any cut covers it. Faults hold for hosts, not for members: a
 member that restarts as a new incarnation is still behind the same partition.
 
 **Connections** are duplex streams, one per pair of members. Each end has its own belief. An end closes when its peer's
-close reaches it, when it notices that the link is cut, or by itself; only when both ends are closed is the pair
+close reaches it, when it notices that the route is cut, or by itself; only when both ends are closed is the pair
 connected anew. So no message of an old connection is ever seen in a new one.
 """
 
@@ -28,24 +28,24 @@ from tests.sim.clock import Scheduler, to_ns
 from tests.sim.host import Host
 from tests.sim.trace import Trace
 
-Link = tuple[str, str]
+Route = tuple[str, str]
 
 
-class Links:
-    """The state of all links between hosts. A host always reaches itself."""
+class Routes:
+    """The state of all routes between hosts. A host always reaches itself."""
 
     def __init__(self, now_ns: Callable[[], int], on_change: Callable[[], None]) -> None:
         self._now_ns = now_ns
         self._on_change = on_change
-        self._cuts: dict[int, frozenset[Link]] = {}
-        self._clogs: dict[int, frozenset[Link]] = {}
-        self._cut: frozenset[Link] = frozenset()
-        self._severed_since_ns: dict[Link, int] = {}
+        self._cuts: dict[int, frozenset[Route]] = {}
+        self._clogs: dict[int, frozenset[Route]] = {}
+        self._cut: frozenset[Route] = frozenset()
+        self._severed_since_ns: dict[Route, int] = {}
         self._next_fault = 0
 
     @property
     def are_whole(self) -> bool:
-        """Whether no link is cut or clogged."""
+        """Whether no route is cut or clogged."""
         return not self._cuts and not self._clogs
 
     def is_cut(self, source: str, target: str) -> bool:
@@ -56,7 +56,7 @@ class Links:
         return self._severed_since_ns.get((min(one, other), max(one, other)))
 
     def is_clogged(self, source: str, target: str) -> bool:
-        return any((source, target) in links for links in self._clogs.values())
+        return any((source, target) in routes for routes in self._clogs.values())
 
     def is_clear(self, one: str, other: str) -> bool:
         """Neither cut nor clogged in either direction: what a new connection needs."""
@@ -64,16 +64,16 @@ class Links:
             self.is_clogged(one, other) or self.is_clogged(other, one)
         )
 
-    def cut(self, links: Iterable[Link]) -> int:
-        """Cut these directed links; the number names the fault for ``repair``."""
-        return self._add(self._cuts, links)
+    def cut(self, routes: Iterable[Route]) -> int:
+        """Cut these directed routes; the number names the fault for ``repair``."""
+        return self._add(self._cuts, routes)
 
-    def clog(self, links: Iterable[Link]) -> int:
-        """Hold everything on these directed links; the number names the fault for ``repair``."""
-        return self._add(self._clogs, links)
+    def clog(self, routes: Iterable[Route]) -> int:
+        """Hold everything on these directed routes; the number names the fault for ``repair``."""
+        return self._add(self._clogs, routes)
 
     def partition(self, *groups: Sequence[str]) -> int:
-        """Cut every link between hosts of different groups, in both directions."""
+        """Cut every route between hosts of different groups, in both directions."""
         return self.cut(
             (source, target)
             for group in groups
@@ -94,16 +94,16 @@ class Links:
         self._clogs.clear()
         self._changed()
 
-    def _add(self, faults: dict[int, frozenset[Link]], links: Iterable[Link]) -> int:
+    def _add(self, faults: dict[int, frozenset[Route]], routes: Iterable[Route]) -> int:
         self._next_fault += 1
-        faults[self._next_fault] = frozenset(link for link in links if link[0] != link[1])
+        faults[self._next_fault] = frozenset(route for route in routes if route[0] != route[1])
         self._changed()
         return self._next_fault
 
     def _changed(self) -> None:
         now_ns, before = self._now_ns(), self._severed_since_ns
-        self._cut = frozenset[Link]().union(*self._cuts.values())
-        severed = {(min(link), max(link)) for link in self._cut}
+        self._cut = frozenset[Route]().union(*self._cuts.values())
+        severed = {(min(route), max(route)) for route in self._cut}
         self._severed_since_ns = {pair: before.get(pair, now_ns) for pair in severed}
         self._on_change()
 
@@ -215,10 +215,10 @@ class Connections:
                 flush = self._network.rng.random() < self._network.profile.flush_on_crash_probability
                 self._close_end(connection, member, flush)
 
-    def links_changed(self) -> None:
+    def routes_changed(self) -> None:
         for connection in list(self._current.values()):
             one, other = connection.pair
-            since_ns = self._network.links.cut_since_ns(connection.host_of[one], connection.host_of[other])
+            since_ns = self._network.routes.cut_since_ns(connection.host_of[one], connection.host_of[other])
             if since_ns == self._network.scheduler.now_ns:
                 for member in connection.pair:
                     self._notice_later(connection, member, since_ns)
@@ -242,7 +242,7 @@ class Connections:
         one, other = self._network.at(pair[0]), self._network.at(pair[1])
         if pair not in self._wanted or pair in self._current or one is None or other is None:
             return False
-        return self._network.links.is_clear(one.host.name, other.host.name)
+        return self._network.routes.is_clear(one.host.name, other.host.name)
 
     def _open_soon(self, pair: Pair) -> None:
         if pair in self._opening or not self._can_open(pair):
@@ -318,7 +318,7 @@ class Connections:
 
         def notice() -> None:
             hosts = [connection.host_of[each] for each in connection.pair]
-            if self._network.links.cut_since_ns(hosts[0], hosts[1]) == since_ns:
+            if self._network.routes.cut_since_ns(hosts[0], hosts[1]) == since_ns:
                 self._close_end(connection, member, flush=False)
 
         self._network.scheduler.after(delay_s, notice)
@@ -336,7 +336,7 @@ class Connections:
         self._pump(connection, to, pipe)
 
     def _pump(self, connection: _Connection, to: Member, pipe: _Pipe) -> None:
-        """Schedule the next delivery, in order. Nothing passes a cut or clogged link, not even the close.
+        """Schedule the next delivery, in order. Nothing passes a cut or clogged route, not even the close.
 
         Never deliver at once: the sender is in the middle of a step, and a delivery is another one.
         """
@@ -357,8 +357,8 @@ class Connections:
 
     def _is_passable(self, connection: _Connection, to: Member) -> bool:
         source, target = connection.host_of[connection.peer(to)], connection.host_of[to]
-        links = self._network.links
-        return to in connection.ends and not links.is_cut(source, target) and not links.is_clogged(source, target)
+        routes = self._network.routes
+        return to in connection.ends and not routes.is_cut(source, target) and not routes.is_clogged(source, target)
 
 
 class Flavour(Enum):
@@ -377,7 +377,7 @@ class NetworkProfile:
     #: Datagrams only.
     loss_probability: float = 0.0
     duplicate_probability: float = 0.0
-    #: Connections only: how long an end takes to notice that its link is cut, and to connect again.
+    #: Connections only: how long an end takes to notice that its route is cut, and to connect again.
     detect_min_s: float = 0.2
     detect_max_s: float = 3.0
     reconnect_max_s: float = 0.05
@@ -417,7 +417,7 @@ def size_and_checksum(data: bytes) -> str:
 
 
 class Network:
-    """Carries bytes between attached members, as well as ``links`` and the profile let it."""
+    """Carries bytes between attached members, as well as ``routes`` and the profile let it."""
 
     def __init__(
         self,
@@ -431,7 +431,7 @@ class Network:
         self.profile = profile or NetworkProfile()
         self.describe = describe
         self.rng = scheduler.stream("network")
-        self.links = Links(lambda: scheduler.now_ns, self._links_changed)
+        self.routes = Routes(lambda: scheduler.now_ns, self._routes_changed)
         self.counts: Counter[str] = Counter()
         self._attached: dict[Member, Attachment] = {}
         self._watched_hosts: dict[str, Host] = {}
@@ -530,19 +530,19 @@ class Network:
 
     def _land(self, source: str, sender: Member, to: Member, data: bytes) -> None:
         target = self._attached.get(to)
-        if target is not None and self.links.is_cut(source, target.host.name):
+        if target is not None and self.routes.is_cut(source, target.host.name):
             self.lose(sender, to, data, "cut")
-        elif target is not None and self.links.is_clogged(source, target.host.name):
+        elif target is not None and self.routes.is_clogged(source, target.host.name):
             self.counts["clogged"] += 1
             self._held.append((source, sender, to, data))
         else:
             self.deliver(sender, to, data)
 
-    def _links_changed(self) -> None:
+    def _routes_changed(self) -> None:
         held, self._held = self._held, []
         for message in held:
-            self._fly(*message)  # It is held again if its link is still clogged.
-        self._connections.links_changed()
+            self._fly(*message)  # It is held again if its route is still clogged.
+        self._connections.routes_changed()
 
     def _host_crashed(self, host: Host) -> None:
         for member in [member for member, where in self._attached.items() if where.host is host]:

@@ -32,8 +32,8 @@ from tests.support.payloads import joined
 _WINDOW_BYTES = 1 << 20
 
 
-class SimulatedPeerLinks:
-    """Implements ``roles.participant.PeerLinks``. ``find`` returns the member that a message really reaches."""
+class SimulatedPeers:
+    """Implements ``roles.participant.PeerConnections``. ``find`` returns the member that a message really reaches."""
 
     def __init__(self, me: Member, network: Network, find: Callable[[Member], Member] = lambda member: member) -> None:
         self._me = me
@@ -58,7 +58,7 @@ def _sender_of(
     me: Member, network: Network, config: Config, find: Callable[[Member], Member] = lambda member: member
 ) -> PeerSender:
     """Return the sender of a simulated member's messages to its peers."""
-    return PeerSender(SimulatedPeerLinks(me, network, find), config.retransmit_interval_s)
+    return PeerSender(SimulatedPeers(me, network, find), config.retransmit_interval_s)
 
 
 class SimulatedAcceptor:

@@ -1,8 +1,8 @@
 """TCP between simulated processes: streams of bytes that arrive in order, late, or not at all.
 
 Each end has a buffer in the process and one in the kernel. Data that the other end does not read fill both, and then
-the writer is told to pause. A **cut** or **clogged** link holds data in flight. If it stays cut, each end times out
-after a while; the other end is half open until the link is repaired. When a process dies, its peers see the connection
+the writer is told to pause. A **cut** or **clogged** route holds data in flight. If it stays cut, each end times out
+after a while; the other end is half open until the route is repaired. When a process dies, its peers see the connection
 close, before or after the last data; or they see nothing, as when a whole machine is gone.
 """
 
@@ -16,7 +16,7 @@ from typing import Any
 
 from tests.sim.clock import Scheduler, to_ns
 from tests.sim.host import Host
-from tests.sim.network import Links, NetworkProfile
+from tests.sim.network import NetworkProfile, Routes
 from tests.sim.process import Process
 from tests.sim.trace import Trace
 
@@ -161,7 +161,7 @@ class End(asyncio.Transport):
         self.pump()
 
     def pump(self) -> None:
-        """Schedule the next arrival, if the link lets data pass."""
+        """Schedule the next arrival, if the route lets data pass."""
         if self._pipe and not self._is_pipe_due and self._tcp.is_passable(self):
             self._is_pipe_due = True
             self._tcp.scheduler.at_ns(self._pipe[0][0], self._deliver)
@@ -241,7 +241,7 @@ class Listening:
 
 
 class Tcp:
-    """The network that all processes share. ``links`` says which hosts reach each other."""
+    """The network that all processes share. ``routes`` says which hosts reach each other."""
 
     def __init__(
         self,
@@ -258,7 +258,7 @@ class Tcp:
         self.profile = profile
         self.window_bytes = window_bytes
         self.rng = scheduler.stream("tcp")
-        self.links = Links(lambda: scheduler.now_ns, self._links_changed)
+        self.routes = Routes(lambda: scheduler.now_ns, self._routes_changed)
         self.listening: dict[_Address, Listening] = {}
         self._ports = 10_000
         #: One of the two ends of each connection.
@@ -279,10 +279,10 @@ class Tcp:
 
     def is_passable(self, end: End) -> bool:
         """Whether data from this end may arrive now."""
-        if self.links.are_whole:
+        if self.routes.are_whole:
             return True
         source, target = end.process.host.name, end.peer.process.host.name
-        return not self.links.is_cut(source, target) and not self.links.is_clogged(source, target)
+        return not self.routes.is_cut(source, target) and not self.routes.is_clogged(source, target)
 
     def bind(self, process: Process) -> Listening:
         """Listen at a free port."""
@@ -294,7 +294,7 @@ class Tcp:
     async def connect(self, process: Process, make_protocol: Callable[[], Any], address: _Address) -> tuple[End, Any]:
         """Connect, and try again until the caller gives up."""
         await asyncio.sleep(self.delay_s() + self.delay_s())
-        while not self.links.is_clear(process.host.name, address[0]):  # noqa: ASYNC110  # As the kernel does.
+        while not self.routes.is_clear(process.host.name, address[0]):  # noqa: ASYNC110  # As the kernel does.
             await asyncio.sleep(_SYN_AGAIN_S)
         listening = self.listening.get(address)
         if listening is None:
@@ -321,16 +321,16 @@ class Tcp:
                         dying.is_over = True
                         self._give_up_later(dying.peer, lambda: True)
 
-    def _links_changed(self) -> None:
+    def _routes_changed(self) -> None:
         for end in list(self._connections):
-            since_ns = self.links.cut_since_ns(end.process.host.name, end.peer.process.host.name)
+            since_ns = self.routes.cut_since_ns(end.process.host.name, end.peer.process.host.name)
             for each in (end, end.peer):
                 if since_ns == self.scheduler.now_ns:
                     self._give_up_later(each, lambda end=end, since=since_ns: self._is_cut_since(end, since))  # type: ignore[misc]
                 each.pump()
 
     def _is_cut_since(self, end: End, since_ns: int) -> bool:
-        return self.links.cut_since_ns(end.process.host.name, end.peer.process.host.name) == since_ns
+        return self.routes.cut_since_ns(end.process.host.name, end.peer.process.host.name) == since_ns
 
     def _give_up_later(self, end: End, is_still_so: Callable[[], bool]) -> None:
         """Time out a connection after a while, unless its peer is reachable again."""

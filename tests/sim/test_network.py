@@ -93,13 +93,13 @@ def test_connections_are_reliable_and_keep_the_order(seed: int) -> None:
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_a_partition_blocks_both_ways_and_heals(flavour: Flavour) -> None:
     net = Net(calm(flavour))
-    fault = net.network.links.partition("a", "bc")
+    fault = net.network.routes.partition("a", "bc")
     net.world.run(10.0)
     for sender, to in ((A, B), (B, A), (B, C)):
         net.send(sender, to, 1)
     net.world.run(10.0)
     assert [net.got(member) for member in (A, B, C)] == [[], [], [1]]
-    net.network.links.repair(fault)
+    net.network.routes.repair(fault)
     net.world.run(10.0)
     net.send(A, B, 2)
     net.send(B, A, 3)
@@ -110,36 +110,36 @@ def test_a_partition_blocks_both_ways_and_heals(flavour: Flavour) -> None:
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_an_asymmetric_cut_blocks_one_way(flavour: Flavour) -> None:
     net = Net(calm(flavour))
-    net.network.links.cut([("a", "b")])
+    net.network.routes.cut([("a", "b")])
     net.send(A, B, 1)
     net.send(B, A, 2)
     net.world.run(0.1)
     assert (net.got(A), net.got(B)) == ([2], [])
 
 
-def test_a_link_is_cut_until_all_of_its_cuts_are_repaired() -> None:
+def test_a_route_is_cut_until_all_of_its_cuts_are_repaired() -> None:
     net = Net(calm(Flavour.DATAGRAM))
-    first, second = net.network.links.partition("a", "bc"), net.network.links.cut([("a", "b")])
-    net.network.links.repair(first)
+    first, second = net.network.routes.partition("a", "bc"), net.network.routes.cut([("a", "b")])
+    net.network.routes.repair(first)
     net.send(A, B, 1)
     net.send(A, C, 2)
     net.world.run(1.0)
     assert (net.got(B), net.got(C)) == ([], [2])
-    net.network.links.repair(second)
+    net.network.routes.repair(second)
     net.send(A, B, 3)
     net.world.run(1.0)
     assert net.got(B) == [3]
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
-def test_a_clogged_link_holds_everything_until_it_is_unclogged(flavour: Flavour) -> None:
+def test_a_clogged_route_holds_everything_until_it_is_unclogged(flavour: Flavour) -> None:
     net = Net(calm(flavour))
-    fault = net.network.links.clog([("a", "b")])
+    fault = net.network.routes.clog([("a", "b")])
     net.send(A, B, 1, 2, 3)
     net.send(B, A, 9)
     net.world.run(100.0)
     assert (net.got(A), net.got(B)) == ([9], [])
-    net.network.links.repair(fault)
+    net.network.routes.repair(fault)
     net.world.run(1.0)
     assert sorted(net.got(B)) == [1, 2, 3]
     assert flavour is Flavour.DATAGRAM or net.got(B) == [1, 2, 3]
@@ -147,10 +147,10 @@ def test_a_clogged_link_holds_everything_until_it_is_unclogged(flavour: Flavour)
 
 def test_a_short_cut_only_delays_a_connection() -> None:
     net = Net(NetworkProfile(detect_min_s=1.0))
-    fault = net.network.links.partition("a", "b")
+    fault = net.network.routes.partition("a", "b")
     net.send(A, B, 1, 2)
     net.world.run(0.5)
-    net.network.links.repair(fault)
+    net.network.routes.repair(fault)
     net.world.run(10.0)
     assert net.got(B) == [1, 2]
     assert "closed" not in net.recorders[A].kinds() + net.recorders[B].kinds()
@@ -158,12 +158,12 @@ def test_a_short_cut_only_delays_a_connection() -> None:
 
 def test_a_long_cut_closes_the_connection_loses_its_messages_and_reconnects() -> None:
     net = Net(calm(Flavour.CONNECTION))
-    fault = net.network.links.partition("a", "b")
+    fault = net.network.routes.partition("a", "b")
     net.send(A, B, 1)
     net.world.run(10.0)
     assert not net.network.is_open(A, B)
     assert not net.network.is_open(B, A)
-    net.network.links.repair(fault)
+    net.network.routes.repair(fault)
     net.world.run(1.0)
     net.send(A, B, 2)
     net.world.run(1.0)
@@ -175,21 +175,21 @@ def test_a_long_cut_closes_the_connection_loses_its_messages_and_reconnects() ->
 
 def test_a_cut_that_changes_its_direction_still_closes_the_connection() -> None:
     net = Net(calm(Flavour.CONNECTION))
-    first = net.network.links.cut([("a", "b")])
+    first = net.network.routes.cut([("a", "b")])
     net.world.run(0.1)
-    net.network.links.cut([("b", "a")])
-    net.network.links.repair(first)
+    net.network.routes.cut([("b", "a")])
+    net.network.routes.repair(first)
     net.world.run(10.0)
     assert not net.network.is_open(A, B)
     assert not net.network.is_open(B, A)
 
 
-def test_other_link_faults_do_not_delay_the_detection_of_a_cut() -> None:
+def test_other_route_faults_do_not_delay_the_detection_of_a_cut() -> None:
     net = Net(NetworkProfile(detect_min_s=1.0, detect_max_s=2.0))
-    net.network.links.partition("a", "b")
+    net.network.routes.partition("a", "b")
     for _ in range(25):
         net.world.run(0.1)
-        net.network.links.repair(net.network.links.cut([("b", "c")]))
+        net.network.routes.repair(net.network.routes.cut([("b", "c")]))
     assert not net.network.is_open(A, B)
     assert not net.network.is_open(B, A)
     assert net.network.is_open(B, C)
@@ -224,9 +224,9 @@ def test_a_restarted_member_is_reconnected_and_gets_no_old_messages() -> None:
 def test_a_host_that_crashed_while_paused_can_reconnect() -> None:
     net = Net(calm(Flavour.CONNECTION))
     net.hosts[1].pause()
-    fault = net.network.links.partition("a", "b")
+    fault = net.network.routes.partition("a", "b")
     net.world.run(10.0)
-    net.network.links.repair(fault)
+    net.network.routes.repair(fault)
     net.hosts[1].crash()
     net.hosts[1].restart()
     net.network.attach(B, net.hosts[1], net.recorders[B])

@@ -113,7 +113,7 @@ def test_a_sender_is_told_to_pause_while_its_peer_does_not_read() -> None:
 
 
 def cut(pair: Pair) -> None:
-    pair.tcp.links.partition(["here"], ["there"])
+    pair.tcp.routes.partition(["here"], ["there"])
 
 
 def crash(pair: Pair) -> None:
@@ -140,7 +140,7 @@ def test_a_short_cut_delays_tcp_data_and_loses_none() -> None:
     pair.write(b"late")
     pair.world.run(0.3)
     assert pair.server.events == []
-    pair.tcp.links.repair_all()
+    pair.tcp.routes.repair_all()
     pair.world.run(2.0)
     assert pair.server.events == [b"late"]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.links import Links, Target
+from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from tests.net.ends import REPLICA, SECRET, Loop, run
 
@@ -35,113 +35,113 @@ class Owner:
         self.linked: list[Member] = []
         self.told: list[tuple[str, Member]] = []
 
-    def link_opened(self, member: Member) -> None:
+    def peer_connected(self, member: Member) -> None:
         self.linked.append(member)
         self.told.append(("opened", member))
 
-    def link_received(self, member: Member, payloads: list[Any]) -> None:
-        """See ``LinksOwner``."""
+    def received_from_peer(self, member: Member, payloads: list[Any]) -> None:
+        """See ``PeerHandler``."""
 
-    def link_has_room(self, then: Callable[[], None]) -> None:
-        """See ``LinksOwner``."""
+    def peer_has_room(self, then: Callable[[], None]) -> None:
+        """See ``PeerHandler``."""
 
-    def link_closed(self, member: Member) -> None:
+    def peer_disconnected(self, member: Member) -> None:
         self.linked.remove(member)
         self.told.append(("closed", member))
 
 
 def test_connections_of_clients_are_limited_and_those_of_members_are_not() -> None:
     owner = Owner()
-    links: Any = Links(REPLICA, SECRET, Config(max_client_connections=2), owner)
+    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=2), owner)
     lines = [Line(Role.CLIENT, 1), Line(Role.GATEWAY, 2), Line(Role.CLIENT, 3)]
     for line in lines:
-        links.opened(line)
+        peers.opened(line)
     assert [line.is_closed for line in lines] == [False, False, True]
-    links.opened(Line(Role.REPLICA, 4))
+    peers.opened(Line(Role.REPLICA, 4))
     assert [member.incarnation for member in owner.linked] == [1, 2, 4]
-    links.closed(lines[2], None)
+    peers.closed(lines[2], None)
     assert len(owner.linked) == 3
-    links.closed(lines[0], None)
+    peers.closed(lines[0], None)
     again = Line(Role.CLIENT, 5)
-    links.opened(again)
+    peers.opened(again)
     assert not again.is_closed
     assert again.peer.member in owner.linked
 
 
 def test_dialed_peers_are_never_refused() -> None:
     owner = Owner()
-    links: Any = Links(REPLICA, SECRET, Config(max_client_connections=1), owner)
+    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=1), owner)
     lines = [Line(Role.GATEWAY, n, dialed=True) for n in range(3)]
     for line in lines:
-        links.opened(line)
+        peers.opened(line)
     assert len(owner.linked) == 3
     for line in lines:
-        links.closed(line, None)
-    assert links._clients == 0
+        peers.closed(line, None)
+    assert peers._clients == 0
 
 
 def test_closing_links_accept_no_new_targets(new_loop: Loop) -> None:
     """A member that is leaving may still hear of new members."""
 
     async def main() -> None:
-        links = Links(REPLICA, SECRET, Config(), Owner())
+        peers = Peers(REPLICA, SECRET, Config(), Owner())
         first = [Target(Member(Role.ACCEPTOR, 0, 1), Address("127.0.0.1", 1))]
-        links.aim(Role.ACCEPTOR, first)
+        peers.aim(Role.ACCEPTOR, first)
         await asyncio.sleep(0)
-        closing = asyncio.ensure_future(links.close())
+        closing = asyncio.ensure_future(peers.close())
         await asyncio.sleep(0)
-        links.aim(Role.ACCEPTOR, [*first, Target(Member(Role.ACCEPTOR, 1, 1), Address("127.0.0.1", 1))])
+        peers.aim(Role.ACCEPTOR, [*first, Target(Member(Role.ACCEPTOR, 1, 1), Address("127.0.0.1", 1))])
         assert not closing.done()
         await closing
-        assert [member.index for member in links.targets(Role.ACCEPTOR)] == [0]
+        assert [member.index for member in peers.targets(Role.ACCEPTOR)] == [0]
 
     run(new_loop, main())
 
 
 def test_a_peer_that_dials_again_replaces_its_earlier_connection() -> None:
     owner = Owner()
-    links: Any = Links(REPLICA, SECRET, Config(max_client_connections=1), owner)
+    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=1), owner)
     old, new = Line(Role.CLIENT, 1), Line(Role.CLIENT, 1)
     member = old.peer.member
-    links.opened(old)
-    links.opened(new)
+    peers.opened(old)
+    peers.opened(new)
     assert (old.is_closed, new.is_closed) == (True, False)
     assert owner.told == [("opened", member), ("closed", member), ("opened", member)]
-    links.send(member, b"word")
+    peers.send(member, b"word")
     assert (old.sent, new.sent) == ([], [b"word"])
-    links.closed(old, None)
-    assert links.is_linked(member)
+    peers.closed(old, None)
+    assert peers.is_connected(member)
     assert len(owner.told) == 3
-    links.closed(new, None)
-    assert not links.is_linked(member)
+    peers.closed(new, None)
+    assert not peers.is_connected(member)
     assert owner.told[3:] == [("closed", member)]
-    links.opened(Line(Role.CLIENT, 2))
+    peers.opened(Line(Role.CLIENT, 2))
     assert len(owner.linked) == 1
 
 
 def test_a_late_connection_of_a_peer_is_replaced_by_its_next_one() -> None:
     """The peer finds that the connection it uses is closed, and dials again."""
-    links: Any = Links(REPLICA, SECRET, Config(), Owner())
+    peers: Any = Peers(REPLICA, SECRET, Config(), Owner())
     current, late, again = (Line(Role.CLIENT, 1) for _ in range(3))
     for line in (current, late):
-        links.opened(line)
+        peers.opened(line)
     assert current.is_closed
-    links.opened(again)
-    links.closed(current, None)
-    links.closed(late, None)
-    links.send(again.peer.member, b"word")
+    peers.opened(again)
+    peers.closed(current, None)
+    peers.closed(late, None)
+    peers.send(again.peer.member, b"word")
     assert again.sent == [b"word"]
 
 
 def test_two_members_that_dial_each_other_keep_both_connections() -> None:
     owner = Owner()
-    links: Any = Links(REPLICA, SECRET, Config(), owner)
+    peers: Any = Peers(REPLICA, SECRET, Config(), owner)
     theirs, ours, again = Line(Role.REPLICA, 1), Line(Role.REPLICA, 1, dialed=True), Line(Role.REPLICA, 1)
     for line in (theirs, ours, again):
-        links.opened(line)
+        peers.opened(line)
     assert [line.is_closed for line in (theirs, ours, again)] == [True, False, False]
-    links.send(ours.peer.member, b"word")
+    peers.send(ours.peer.member, b"word")
     assert ours.sent == [b"word"]
-    links.closed(ours, None)
-    links.send(ours.peer.member, b"other")
+    peers.closed(ours, None)
+    peers.send(ours.peer.member, b"other")
     assert again.sent == [b"other"]

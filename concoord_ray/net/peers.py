@@ -1,6 +1,6 @@
 """All connections of one process: those that it dials and keeps open, and those that it has accepted.
 
-The participant says which members to stay connected to, and addresses its messages to members; ``Links`` chooses the
+The participant says which members to stay connected to, and addresses its messages to members; ``Peers`` chooses the
 connection. It prefers a connection that this process dialed to one that it accepted, so that each direction between two
 members has its own connection.
 
@@ -282,26 +282,26 @@ class Target(NamedTuple):
     address: Address
 
 
-class LinksOwner(Protocol):
-    """Callbacks of ``Links`` to its participant, on the event loop."""
+class PeerHandler(Protocol):
+    """Callbacks of ``Peers`` to its participant, on the event loop."""
 
-    def link_opened(self, member: Member) -> None:
+    def peer_connected(self, member: Member) -> None:
         """Handle a new connection with ``member``. A member may have more than one connection."""
 
-    def link_received(self, member: Member, payloads: list[Payload]) -> None:
+    def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
         """Handle payloads received from ``member``."""
 
-    def link_has_room(self, then: Callable[[], None]) -> None:
-        """Run ``then``, the callback given to ``Links.when_room``, now that the member's send queue has drained."""
+    def peer_has_room(self, then: Callable[[], None]) -> None:
+        """Run ``then``, the callback given to ``Peers.when_room``, now that the member's send queue has drained."""
 
-    def link_closed(self, member: Member) -> None:
+    def peer_disconnected(self, member: Member) -> None:
         """Handle the end of a connection with ``member``. Another connection with that member may still be open."""
 
 
-class Links(Handler):
+class Peers(Handler):
     """All connections of the process, by member."""
 
-    def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, owner: LinksOwner) -> None:
+    def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, owner: PeerHandler) -> None:
         self.identity = identity
         self._secret = secret
         self._max_frame_bytes = config.max_frame_bytes
@@ -388,14 +388,14 @@ class Links(Handler):
         """Call ``callback`` once when the member's send queue has drained, unless the connection ends before."""
         connections = self._open.get(to)
         if connections is not None:
-            connections[0].when_room(partial(self._owner.link_has_room, callback))
+            connections[0].when_room(partial(self._owner.peer_has_room, callback))
 
     def disconnect(self, member: Member) -> None:
-        """Close the connections with a member; ``link_closed`` follows."""
+        """Close the connections with a member; ``peer_disconnected`` follows."""
         for connection in list(self._open.get(member, ())):
             connection.close()
 
-    def is_linked(self, member: Member) -> bool:
+    def is_connected(self, member: Member) -> bool:
         """Return whether a connection with the member is open."""
         return member in self._open
 
@@ -436,11 +436,11 @@ class Links(Handler):
                 self._clients += 1
         connections = self._open.setdefault(member, [])
         connections.insert(0 if connection.dialed else len(connections), connection)
-        self._owner.link_opened(member)
+        self._owner.peer_connected(member)
 
     @override
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
-        self._owner.link_received(connection.peer.member, payloads)
+        self._owner.received_from_peer(connection.peer.member, payloads)
 
     @override
     def closed(self, connection: Connection, error: Exception | None) -> None:
@@ -450,7 +450,7 @@ class Links(Handler):
             self._remove(connection)
 
     def _replace_accepted(self, member: Member) -> None:
-        """Close any earlier connections that ``member`` had dialed, after reporting them to ``link_closed``."""
+        """Close any earlier connections that ``member`` had dialed, after reporting them to ``peer_disconnected``."""
         for connection in [each for each in self._open.get(member, ()) if not each.dialed]:
             self._remove(connection)
             self._dismiss(connection)
@@ -466,7 +466,7 @@ class Links(Handler):
         connections.remove(connection)
         if not connections:
             del self._open[member]
-        self._owner.link_closed(member)
+        self._owner.peer_disconnected(member)
 
 
 _BACKLOG = 1024

@@ -40,13 +40,13 @@ _CRASH = re.compile(r'Fatal Python error: (.*)\n(?s:.*?)File "(.*)", line (\d+)'
 _decode = msgspec.msgpack.Decoder(ExecutorResponse).decode
 
 #: A function that is called with each response of a process, and with None when the process has died.
-Receiver = Callable[["ExecutorLink", "ExecutorResponse | None"], None]
+Receiver = Callable[["ExecutorProcess", "ExecutorResponse | None"], None]
 
 
-class ExecutorLink:
-    """The replica's connection to one executor process.
+class ExecutorProcess:
+    """One executor process as its replica sees it, with the connection to it.
 
-    The process is started either by ``spawn``, or by calling ``fork`` on the link to another executor process.
+    The process is started either by ``spawn``, or by calling ``fork`` on another one.
     """
 
     def __init__(self, receiver: Receiver) -> None:
@@ -83,12 +83,12 @@ class ExecutorLink:
         assert self._spawned.stdin is not None
         self._spawned.stdin.write(pickle.dumps((boot.ensemble, boot.config)))
 
-    def fork(self) -> ExecutorLink:
-        """Ask the executor process, which must be idle, to fork. Return the link to the new process.
+    def fork(self) -> ExecutorProcess:
+        """Ask the executor process, which must be idle, to fork. Return the new process.
 
         The original process responds with ``Forked``.
         """
-        copy = ExecutorLink(self._receiver)
+        copy = ExecutorProcess(self._receiver)
         with copy._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
             socket.send_fds(self._socket, [frames(encode_message(Fork()))], [copy._other_end.fileno(), copy._file])
         return copy
