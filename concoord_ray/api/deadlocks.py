@@ -1,9 +1,9 @@
-"""Find the owners that wait for each other, in a ``WaitGraph``. This runs in the observer, not in the ensemble.
+"""Find the callers that wait for each other, in a ``WaitGraph``. This runs in the observer, not in the ensemble.
 
-An owner is *stuck* if one of its calls cannot be granted even when all owners that are not stuck have released what
+A caller is *stuck* if one of its calls cannot be granted even when all callers that are not stuck have released what
 they hold. So a cycle through a semaphore is no deadlock while another holder can still free enough permits. This is
 Holt's reduction of a resource graph ("Some Deadlock Properties of Computer Systems", 1972). A deadlock is a strongly
-connected set of stuck owners, without those that only wait behind it.
+connected set of stuck callers, without those that only wait behind it.
 
 The search runs twice. The first run leaves out every wait and every hold that may end by itself, so its deadlocks are
 certain. The second run takes all, and what only it finds comes with a doubt. The graph is of one moment of the log, so
@@ -18,9 +18,9 @@ from typing import Union
 
 from concoord_ray.protocol.reports import Contended, Deadlock, Holder, ObjectUse, Waiting
 
-#: A session, and an owner's name in it.
+#: A session, and a caller's name in it.
 _Owner = tuple[int, str]
-#: An owner, or the index of a ``Contended``.
+#: A caller, or the index of a ``Contended``.
 _Node = Union[_Owner, int]
 
 
@@ -32,7 +32,7 @@ def find_deadlocks(contended: Sequence[Contended]) -> tuple[Deadlock, ...]:
     for nodes in _cycles(_stuck(contended, is_strict=False)):
         uses = tuple(_uses(contended, nodes, is_strict=False))
         waits = [waiting for use in uses for waiting in use.waiting]
-        # An owner that starts several acquires of one lock by ``.remote()`` only queues up behind itself.
+        # A caller that starts several acquires of one lock by ``.remote()`` only queues up behind itself.
         is_queueing = len(set(map(_owner, waits))) == 1 and not any(waiting.is_blocked for waiting in waits)
         if known.isdisjoint(nodes) and not is_queueing:
             found.append(Deadlock(uses, _doubt(contended, nodes, waits)))
@@ -44,7 +44,7 @@ def _owner(who: Holder | Waiting) -> _Owner:
 
 
 def _doubt_of_wait(waiting: Waiting) -> str:
-    """Return why an owner may release something although this call waits, or "" if it cannot."""
+    """Return why a caller may release something although this call waits, or "" if it cannot."""
     if waiting.has_timeout:
         return "one of the calls has a timeout"
     return "" if waiting.is_blocked else "one of the callers has only started its call, as by .remote(), and may go on"
@@ -67,14 +67,14 @@ def _doubt(contended: Sequence[Contended], nodes: set[_Node], waits: Iterable[Wa
 
 
 def _stuck(contended: Sequence[Contended], *, is_strict: bool) -> dict[_Node, list[_Node]]:
-    """Return the edges from each stuck owner to the primitives that it cannot get, and on to their stuck holders."""
-    #: For each primitive, how much each owner's wait still lacks.
+    """Return the edges from each stuck caller to the primitives that it cannot get, and on to their stuck holders."""
+    #: For each primitive, how much each caller's wait still lacks.
     lacking = [
         {_owner(waiting): amount for waiting, amount in each.needs if not (is_strict and _doubt_of_wait(waiting))}
         for each in contended
     ]
     n_waits = Counter(owner for waits in lacking for owner in waits)
-    #: The grants that are taken to stay, by owner, and those that will be released; each as (primitive, amount).
+    #: The grants that are taken to stay, by caller, and those that will be released; each as (primitive, amount).
     kept: dict[_Owner, list[tuple[int, int]]] = defaultdict(list)
     released: list[tuple[int, int]] = []
     for index, each in enumerate(contended):

@@ -171,10 +171,14 @@ def _bans(_loaded: int) -> dict[int, tuple[Rule | None, str, Any]]:
     for rule in _RULES:
         for path, _, names in (part.strip().partition(": ") for part in rule.names.split(";")):
             outer, _, last = path.rpartition(".")
-            owner = sys.modules.get(path) or vars(sys.modules.get(outer, builtins)).get(last)
-            for text in names.replace("*", " ".join(getattr(owner, "__all__", ()))).split():
+            namespace = sys.modules.get(path) or vars(sys.modules.get(outer, builtins)).get(last)
+            for text in names.replace("*", " ".join(getattr(namespace, "__all__", ()))).split():
                 name = text.removeprefix("-")
-                obj = static(owner.__mro__, name)[1] if isinstance(owner, type) else getattr(owner, name, None)
+                obj = (
+                    static(namespace.__mro__, name)[1]
+                    if isinstance(namespace, type)
+                    else getattr(namespace, name, None)
+                )
                 is_error = isinstance(obj, type) and issubclass(obj, BaseException)
                 if obj is os.environ or (_is_code(obj) and not is_error):
                     what = f"{path}.{name}()".removeprefix("builtins.")

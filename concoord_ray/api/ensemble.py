@@ -467,7 +467,7 @@ def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
-    """Return who holds what in the ensemble, since when, who waits for it, and which owners are in a deadlock.
+    """Return who holds what in the ensemble, since when, who waits for it, and which callers are in a deadlock.
 
     Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
     holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect

@@ -105,7 +105,7 @@ class Method(Generic[P, R]):
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
         self._key = key
         self._timeout_s = timeout_s
-        #: The owner of this method's calls. If it is None, the thread or task that makes a call owns that call.
+        #: The caller that this method's calls count for. If it is None, that is the thread or task that makes each.
         self._owner = owner
 
     def __repr__(self) -> str:
@@ -172,7 +172,7 @@ class Method(Generic[P, R]):
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
 
     def of_caller(self) -> Method[P, R]:
-        """Return this method with the current thread or task as the owner of all its calls, whoever makes them."""
+        """Return this method with all its calls counting as the current thread's or task's, whoever makes them."""
         return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner(), self._key)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -190,7 +190,7 @@ class Method(Generic[P, R]):
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Make the call, and await the result, on any event loop.
 
-        The owner is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
+        The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
         return self._aio(args, kwargs, self._owner or current_owner(), calling_line() if self._flags & PARKS else None)
 
@@ -280,7 +280,7 @@ class Method(Generic[P, R]):
     ) -> Call:
         """Build the ``Call`` command, and append any handles among the arguments to ``used``.
 
-        ``owner`` owns the call; by default the current thread or task does.
+        ``owner`` names the caller; by default that is the current thread or task.
         """
         owner = owner or self._owner or current_owner()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.

@@ -293,9 +293,9 @@ def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Pl
     if step.standing is Standing.CLAIMING:
         after_link = 0 if last is None else last.number
         return Place(place.cluster, place.wish, step.standing, run, None, step.source, after_link, place.deposed)
-    owner = (
-        RemoteOwner.of(last.owner.run_id, last.members) if last and step.secret is Secret.ASKED else place.remote_owner
-    )
+    owner = place.remote_owner
+    if last and step.secret is Secret.ASKED:
+        owner = RemoteOwner.of(last.owner.run_id, last.members)
     return Place(place.cluster, place.wish, step.standing, run, owner)
 
 

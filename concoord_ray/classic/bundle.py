@@ -121,8 +121,8 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
     version = f"{version}+{kind}.{digest[:8]}"
     about = f"{_OURS}-{version}.dist-info"
     for path, content in licences.items():
-        owner, _, rest = path.partition(".dist-info/")
-        files[f"{about}/licenses/{owner}/{rest.removeprefix('licenses/')}"] = content
+        distribution, _, rest = path.partition(".dist-info/")
+        files[f"{about}/licenses/{distribution}/{rest.removeprefix('licenses/')}"] = content
     tag = f"cp{sys.version_info.major}{sys.version_info.minor}"
     tag = f"{tag}-{tag}-{re.sub(r'[-.]', '_', sysconfig.get_platform())}"
     files[f"{about}/METADATA"] = f"Metadata-Version: 2.1\nName: {_OURS}\nVersion: {version}\n".encode()

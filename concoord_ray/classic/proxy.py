@@ -203,7 +203,7 @@ class _ProxiedObject(NamedTuple):
     flags: Mapping[str, MethodFlag]
 
     def command(self, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Build the ``Call`` command for a method, with the current thread or task as its owner."""
+        """Build the ``Call`` command for a method, as a call of the current thread or task."""
         return self.command_of(client, current_owner(), method, args, kwargs)
 
     def command_of(

@@ -160,15 +160,15 @@ class ContextManager:
     """
 
     def __init__(self) -> None:
-        #: Blocks entered by calling ``__enter__`` by hand, by owner.
+        #: Blocks entered by calling ``__enter__`` by hand, by caller.
         self._blocks: dict[str, list[_BlockState]] = {}
 
     def concoord_taking(self) -> Taking:
-        """Return the calls that acquire and release the object, with the caller as their owner."""
+        """Return the calls that acquire and release the object for the current caller."""
         raise TypeError(f"{self!r} is not a context manager")
 
     def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
-        """Return the calls of a block that has these arguments, with the caller as their owner."""
+        """Return the calls of a block that has these arguments, for the current caller."""
         raise TypeError(f"{self!r} has no blocks with arguments")
 
     def __enter__(self) -> Any:
@@ -364,7 +364,7 @@ class ObjectManager(ContextManager):
         raise TypeError(f"{type(self).__name__} does not say which methods it has")
 
     def concoord_caller(self) -> tuple[Client, MakeCall]:
-        """Return the client, and a function that makes the object's commands with the caller as their owner."""
+        """Return the client, and a function that makes the object's commands for the current caller."""
         raise TypeError(f"{type(self).__name__} does not say how it is called")
 
     @override

@@ -1,4 +1,4 @@
-"""The record of a call, its result, the limit on calls in flight, and the owner names of callers."""
+"""The record of a call, its result, the limit on calls in flight, and the names of callers."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ class PendingCall:
         """
         if flags & PARKS and type(command) is Call:
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
-            # The owner is free to go on if another task waits for it, as in ``asyncio.gather``.
+            # The caller is free to go on if another task waits for it, as in ``asyncio.gather``.
             is_blocked = is_blocked and command.owner.partition(IN_TASK)[0] == current_owner(with_ray_task=False)
             site = call_site(line or calling_line(), task, actor, is_blocked, timeout_s is not None)
             command = replace(command, site=site)
@@ -526,7 +526,7 @@ class RayTasks(Protocol):
         """Return the name of the Ray task that the calling thread belongs to, or "" if it belongs to no task."""
 
     def names_of(self, owner: str) -> tuple[str, str]:
-        """Return the names that people know an owner's Ray task and its actor by. Either may be empty."""
+        """Return the names that people know a caller's Ray task and its actor by. Either may be empty."""
 
     def is_running(self, name: str) -> bool:
         """Return whether the Ray task called ``name`` is running. Any thread may call this."""
@@ -539,7 +539,7 @@ ray_tasks: RayTasks | None = None
 
 
 def name_callers_by(tasks: RayTasks) -> None:
-    """Include the Ray task in the owner name of each caller. This is for a process that is a worker of Ray."""
+    """Include the Ray task in the name of each caller. This is for a process that is a worker of Ray."""
     global ray_tasks  # noqa: PLW0603
     ray_tasks = tasks
 
@@ -567,7 +567,7 @@ def _name_of(task: asyncio.Task[object], thread: str) -> str:
 def current_owner(with_ray_task: bool = True) -> str:
     """Return the name of the calling thread or task, unique within the process.
 
-    A ``threading.RLock`` is held by a thread; a replicated lock is held by an owner. An owner consists of this name and
+    A ``threading.RLock`` is held by a thread; a replicated lock is held by a caller. A caller consists of this name and
     the session, which the ensemble adds. The name has up to three parts: a number for the thread, which is never used
     again; a number for the asyncio task, if there is one; and the name of the Ray task, if there is one (see
     ``ray_private``).

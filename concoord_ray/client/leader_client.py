@@ -13,13 +13,13 @@ from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, Moved, ProcessInfo
-from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantOwner
+from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantHandler
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1
 
 
-class LeaderClient(ParticipantOwner):
+class LeaderClient(ParticipantHandler):
     """Connects to every replica in the directory, and sends requests to the leader."""
 
     def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:

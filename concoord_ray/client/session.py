@@ -404,7 +404,7 @@ class RequestSender:
     def take_lost_acks(self, session: int) -> list[Acks]:
         """Remove and return the acknowledgements that ``drop`` has saved for ``session``, to be sent again."""
         lost, self._lost_acks = self._lost_acks, []
-        return [acks for owner, acks in lost if owner == session]
+        return [acks for lost_by, acks in lost if lost_by == session]
 
     def drop(self, entry: Entry) -> None:
         """Save the acknowledgements of an entry that may never reach the log, so that a later entry carries them."""

@@ -221,7 +221,7 @@ _RECONCILER_POLL_S = 10.0
 class RayDiscovery(Discovery):
     """Finds the first view in Ray's GCS, and the registries by their actor names.
 
-    Clients and gateways follow their cluster from run to run, and find the registries of a remote owner while it has one.
+    Clients and gateways follow their cluster from run to run, and find a remote owner's registries while it has one.
 
     Blocking requests to Ray run in threads, so the role's event loop never blocks.
     """

@@ -19,11 +19,11 @@ from concoord_ray.cluster.records import Plan
 from concoord_ray.net.sockets import new_event_loop
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Directory, MemberReport
-from concoord_ray.roles.participant import Participant, ParticipantOwner, exit_broken
+from concoord_ray.roles.participant import Participant, ParticipantHandler, exit_broken
 from concoord_ray.roles.wire import WireMessage
 
 
-class DirectoryWatch(ParticipantOwner):
+class DirectoryWatch(ParticipantHandler):
     """Stays connected to the registries of a run, on a thread of its own, until it is closed."""
 
     def __init__(self, plan: Plan) -> None:

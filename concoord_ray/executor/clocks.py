@@ -86,7 +86,7 @@ def _choosing(replacement: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _LookedUp(partial[Any]):
-    """A replaced method after it was looked up. It is pickled as the real one is: as an attribute of its owner."""
+    """A replaced method after it was looked up. It is pickled as the real one is: as an attribute of ``__self__``."""
 
     __self__: Any
     __name__: str

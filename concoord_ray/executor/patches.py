@@ -53,15 +53,15 @@ class Redirect:
 
     def __init__(self, function: Any, replacement: Callable[..., Any]) -> None:
         """Raises RuntimeError if this interpreter's builtin functions are not laid out as in CPython 3.10 to 3.14."""
-        owner, fields = function.__self__, _Fields.from_address(id(function) + object.__basicsize__)
+        bound_to, fields = function.__self__, _Fields.from_address(id(function) + object.__basicsize__)
         if BuiltinFunctionType.__basicsize__ != object.__basicsize__ + ctypes.sizeof(fields) or (
-            fields[_SELF] != id(owner)
+            fields[_SELF] != id(bound_to)
         ):
             raise RuntimeError(f"{function!r} cannot be replaced in this Python. Use a release build of CPython.")
         name, _, _, docstring = _Definition.from_address(fields[_DEFINITION])
         definition = _Definition(name, _CALL, _ANY_ARGUMENTS, docstring)
-        real = _new_function(fields[_DEFINITION], owner, function.__module__)
-        stand_in = _stand_in(owner, replacement.__get__(real))
+        real = _new_function(fields[_DEFINITION], bound_to, function.__module__)
+        stand_in = _stand_in(bound_to, replacement.__get__(real))
         # Another thread may still be inside the replacement after ``undo``.
         _keep_for_ever((function, definition))
         _keep_for_ever(stand_in)
@@ -78,23 +78,23 @@ class Redirect:
         self._fields[:_MODULE], self._fields[_VECTORCALL] = self._before
 
 
-def _stand_in(owner: Any, call: Callable[..., Any]) -> Any:
-    """Return the ``__self__`` of a redirected function: calling it runs ``call``, and pickle takes it for ``owner``.
+def _stand_in(bound_to: Any, call: Callable[..., Any]) -> Any:
+    """Return the ``__self__`` of a redirected function: calling it runs ``call``, and pickle takes it for ``bound_to``.
 
     Pickle stores a builtin function by its name if ``__self__`` is a module, and else as an attribute of ``__self__``.
     """
-    members = {"__call__": staticmethod(call), "__reduce__": lambda _: (operator.getitem, ((owner,), 0))}
-    if isinstance(owner, type):
-        return type(owner.__name__, (), members)()
-    return type("module", (ModuleType,), members)(getattr(owner, "__name__", type(owner).__module__))
+    members = {"__call__": staticmethod(call), "__reduce__": lambda _: (operator.getitem, ((bound_to,), 0))}
+    if isinstance(bound_to, type):
+        return type(bound_to.__name__, (), members)()
+    return type("module", (ModuleType,), members)(getattr(bound_to, "__name__", type(bound_to).__module__))
 
 
 class Assignment:
     """Sets an attribute of a module, an instance or a class, even of a class that is written in C."""
 
-    def __init__(self, owner: Any, name: str, value: Any) -> None:
-        self._class = owner if isinstance(owner, type) else None
-        self._members: dict[str, Any] = vars(owner) if self._class is None else gc.get_referents(vars(owner))[0]
+    def __init__(self, namespace: Any, name: str, value: Any) -> None:
+        self._class = namespace if isinstance(namespace, type) else None
+        self._members: dict[str, Any] = vars(namespace) if self._class is None else gc.get_referents(vars(namespace))[0]
         self._name = name
         self._value = value
         self._before = _ABSENT

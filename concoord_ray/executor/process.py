@@ -1,7 +1,7 @@
 """The executor process: the only process of a replica that runs user code.
 
-It has one thread, so that it is safe to fork, and handles one request of its replica at a time. ``roles.executor_process``
-is the replica's end of the connection, and ``roles.supervisor`` decides what to request.
+It has one thread, so that it is safe to fork, and handles one request of its replica at a time.
+``roles.executor_process`` is the replica's end of the connection, and ``roles.supervisor`` decides what to request.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
-from concoord_ray.store.groups import Group, InboundReferences, TableEffects, owner_of
+from concoord_ray.store.groups import Group, InboundReferences, TableEffects, object_id_of
 from concoord_ray.store.keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
@@ -375,7 +375,7 @@ class Calls(TableEffects):
     def end_wait(self, session: Session, seq: int) -> Answer:
         """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""
         waiter = session.parked.get(seq)
-        if waiter is not None and waiter.deadline_ns is not None and self.state.objects.group(owner_of(waiter)):
+        if waiter is not None and waiter.deadline_ns is not None and self.state.objects.group(object_id_of(waiter)):
             waiter.deadline_ns = None
             with entered(self.own_context()):
                 self._time_out(waiter)
@@ -457,7 +457,7 @@ class Calls(TableEffects):
         growth: dict[int, int] = {}
         while (due := state.timers.pop_due(state.time_ns)) is not None:
             # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
-            if state.objects.group(owner_of(due)) is None:
+            if state.objects.group(object_id_of(due)) is None:
                 continue
             fired = True
             with entered(self.own_context()):
@@ -482,20 +482,20 @@ class Calls(TableEffects):
         ``growth`` has, by object id, the number of timers that alarms have set in this slot, minus the number of alarms
         that have rung.
         """
-        owner, before = owner_of(alarm), self.state.timers.n_set
+        object_id, before = object_id_of(alarm), self.state.timers.n_set
         if type(alarm.primitive) is Timer:
-            record = self.state.objects.record(owner)
+            record = self.state.objects.record(object_id)
             if record is not None and record.suspension is not None:
                 alarm.deadline_ns = ON_HOLD_NS
                 self.state.timers.set(alarm)
             else:
-                note_run(self.state, owner, alarm.primitive._name.rpartition(".")[2])
+                note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2])
                 if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
                     self._timer_raised(alarm.primitive, error)
         elif self._may_run(alarm.primitive, "rings"):
             alarm.primitive._rings(alarm)
-        growth[owner] = growth.get(owner, 0) + self.state.timers.n_set - before - 1
-        if growth[owner] > _MAX_TIMER_GROWTH:
+        growth[object_id] = growth.get(object_id, 0) + self.state.timers.n_set - before - 1
+        if growth[object_id] > _MAX_TIMER_GROWTH:
             raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
 
     def _timer_raised(self, timer: Timer, error: Answer) -> None:
@@ -517,7 +517,7 @@ class Calls(TableEffects):
         The timers would otherwise fire if the object's group survives.
         """
         for each in self.state.timers.live() if self.state.objects.group(object_id) else ():
-            if type(each.primitive) is Timer and owner_of(each) == object_id:
+            if type(each.primitive) is Timer and object_id_of(each) == object_id:
                 each.deadline_ns = None
 
     def drop_alarms_of_deleted(self, count: int) -> None:
@@ -530,7 +530,7 @@ class Calls(TableEffects):
         self._deletions += count
         if 0 < len(state.timers) <= _TIMERS_PER_DELETION * self._deletions:
             self._deletions = 0
-            state.timers.reset([each for each in state.timers.live() if state.objects.group(owner_of(each))])
+            state.timers.reset([each for each in state.timers.live() if state.objects.group(object_id_of(each))])
 
     # The interface for primitives and for the object table.
 

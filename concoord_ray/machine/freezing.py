@@ -22,7 +22,7 @@ from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.store.deadlines import ON_HOLD_NS
-from concoord_ray.store.groups import Frozen, Group, KeptRelease, Record, Suspension, owner_of
+from concoord_ray.store.groups import Frozen, Group, KeptRelease, Record, Suspension, object_id_of
 from concoord_ray.store.keys import UsedKey
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import value
@@ -68,7 +68,7 @@ def _end_suspensions(calls: Calls, records: Iterable[Record]) -> None:
     if suspended:
         alarms = state.timers.live()
         for alarm in alarms:
-            if alarm.deadline_ns == ON_HOLD_NS and owner_of(alarm) in suspended:
+            if alarm.deadline_ns == ON_HOLD_NS and object_id_of(alarm) in suspended:
                 alarm.deadline_ns = state.time_ns + 1
         # Rebuild the heap. Its old ``ON_HOLD_NS`` entries would become live again in another suspension.
         state.timers.reset(alarms)

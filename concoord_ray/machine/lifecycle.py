@@ -33,7 +33,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.families import split_name
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
-from concoord_ray.store.groups import Record, owner_of
+from concoord_ray.store.groups import Record, object_id_of
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import no_such_id, raised, refuse, value
 from concoord_ray.store.upgrade import is_needed
@@ -215,8 +215,9 @@ class Lifecycle:
         if frozen is not None:  # Its primitives may not be loaded, so they cannot be asked.
             for scope, primitive in () if frozen.new_ids else frozen.holdings:
                 session = sessions.get(scope.session)
-                if owner_of(primitive) == object_id and session is not None and scope.task not in session.ended_tasks:
-                    yield session.id
+                is_alive = session is not None and scope.task not in session.ended_tasks
+                if is_alive and object_id_of(primitive) == object_id:
+                    yield scope.session
             return
         if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
             primitives += (record.instance, *record.instance._lenders())

@@ -9,8 +9,8 @@ A verdict takes effect just before the entry at fault. It has the mildest of the
 A fault may also appear when the log is *replayed*, for example after a library has changed. The calls that this fault
 stops were answered long ago, and must not be lost. These **kept calls** are stored in an **incident**: a snapshot from
 before the first fault, and the log up to the last slot that may have been answered. Resuming an object replays that log
-in a temporary state machine, with the timers, sessions and cancellations of that time, and copies the object from there.
-Upgrading the object does the same, with the new class from the slot of the fault on.
+in a temporary state machine, with the timers, sessions and cancellations of that time, and copies the object from
+there. Upgrading the object does the same, with the new class from the slot of the fault on.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from concoord_ray.protocol.families import split_name
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.introspection import summary_of
-from concoord_ray.store.groups import Record, owner_of
+from concoord_ray.store.groups import Record, object_id_of
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, value
 
@@ -273,7 +273,7 @@ class Quarantines:
         group, record = self._objects.group(object_id), self._objects.record(object_id)
         if verdict.kind is FaultKind.FINALIZER or group is None:
             _never_finalized.extend(each.instance for each in (() if group is None else group.objects.values()))
-            _never_finalized.extend(target for target in self._calls.inbound.all() if owner_of(target) == object_id)
+            _never_finalized.extend(target for target in self._calls.inbound.all() if object_id_of(target) == object_id)
         if group is None:
             return
         if _costs_group(verdict) or group.frozen is not None or (record is None and verdict.entry != BEFORE_ENTRIES):

@@ -43,7 +43,7 @@ from concoord_ray.runtime.introspection import identity, summary_of
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.group_data import Reader, Writer
-from concoord_ray.store.groups import Deleted, Frozen, Group, Record, Stub, Suspension, TableEffects, owner_of
+from concoord_ray.store.groups import Deleted, Frozen, Group, Record, Stub, Suspension, TableEffects, object_id_of
 from concoord_ray.store.table import ObjectTable
 
 _CORE_LENGTH = struct.Struct(">Q")
@@ -219,7 +219,7 @@ class _Draft:
         self._with_gaps = set(self.faults)
 
     def target_key(self, target: Any) -> TargetKey:
-        object_id = owner_of(target)
+        object_id = object_id_of(target)
         group = self._table.group(object_id)
         if type(target) is Stub and group is not None:
             return object_id, target.index
@@ -342,11 +342,8 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
             group.deleted[each.id] = Deleted.of(info)
         else:
             record = group.objects[each.id] = Record(info, library.codes[each.code], group)
-            record.past_classes, record.timer_failure, record.suspension = (
-                each.past_classes,
-                each.timer_failure,
-                each.suspension,
-            )
+            record.past_classes = each.past_classes
+            record.timer_failure, record.suspension = each.timer_failure, each.suspension
     return group
 
 
@@ -385,7 +382,7 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
     mark(0, "")
 
     def loaded_target(target: Any) -> Any:
-        group = table.group(owner_of(target))
+        group = table.group(object_id_of(target))
         return targets[group][target.index] if group in targets else target
 
     state.inbound.replace(loaded_target)

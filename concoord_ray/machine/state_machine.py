@@ -590,8 +590,8 @@ class StateMachine:
     def _temporary(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""
         temporary = StateMachine(header(data).ensemble, self._config, on_user_code=self.calls.on_user_code)
-        # The temporary machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed on
-        # the entry that the real state machine is executing.
+        # The temporary machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed
+        # on the entry that the real state machine is executing.
         temporary.calls.marker = Marker()
         temporary.restore(data, skip)
         return temporary

@@ -301,12 +301,12 @@ class PeerHandler(Protocol):
 class Peers(Handler):
     """All connections of the process, by member."""
 
-    def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, owner: PeerHandler) -> None:
+    def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, handler: PeerHandler) -> None:
         self.identity = identity
         self._secret = secret
         self._max_frame_bytes = config.max_frame_bytes
         self._max_clients = config.max_client_connections
-        self._owner = owner
+        self._handler = handler
         self._tls: tuple[ssl.SSLContext, ssl.SSLContext] | None = handshake.from_environment()
         self._dialers: dict[Member, Dialer] = {}
         self._open: dict[Member, list[Connection]] = {}
@@ -388,7 +388,7 @@ class Peers(Handler):
         """Call ``callback`` once when the member's send queue has drained, unless the connection ends before."""
         connections = self._open.get(to)
         if connections is not None:
-            connections[0].when_room(partial(self._owner.peer_has_room, callback))
+            connections[0].when_room(partial(self._handler.peer_has_room, callback))
 
     def disconnect(self, member: Member) -> None:
         """Close the connections with a member; ``peer_disconnected`` follows."""
@@ -436,11 +436,11 @@ class Peers(Handler):
                 self._clients += 1
         connections = self._open.setdefault(member, [])
         connections.insert(0 if connection.dialed else len(connections), connection)
-        self._owner.peer_connected(member)
+        self._handler.peer_connected(member)
 
     @override
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
-        self._owner.received_from_peer(connection.peer.member, payloads)
+        self._handler.received_from_peer(connection.peer.member, payloads)
 
     @override
     def closed(self, connection: Connection, error: Exception | None) -> None:
@@ -466,7 +466,7 @@ class Peers(Handler):
         connections.remove(connection)
         if not connections:
             del self._open[member]
-        self._owner.peer_disconnected(member)
+        self._handler.peer_disconnected(member)
 
 
 _BACKLOG = 1024

@@ -5,9 +5,9 @@ A grant that ``force_release`` has taken from its holder counts as expired too.
 Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
 holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
 
-A release without a token does not say which grant it is for. The release is matched to the releasing owner's newest
-grant, as in nested ``with`` blocks. If that owner has no grant, the release is matched to the newest grant of the
-owner's process or Ray task. A release is *late* if the matched grant has expired.
+A release without a token does not say which grant it is for. The release is matched to the releasing caller's newest
+grant, as in nested ``with`` blocks. If that caller has no grant, the release is matched to the newest grant of the
+caller's process or Ray task. A release is *late* if the matched grant has expired.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def no_ttl() -> RuntimeError:
 
 @stored("Claim", version=2)
 class UnreleasedGrant(NamedTuple):
-    """A grant that its owner has not released yet, whether or not it has expired."""
+    """A grant that its holder has not released yet, whether or not it has expired."""
 
     owner: Owner
     #: Later grants of the same lock or semaphore have higher numbers.
@@ -59,7 +59,7 @@ class Expiring(Protocol):
     object_id: int
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """End a grant whose ``ttl`` is over. Return the amount that its owner may still try to release."""
+        """End a grant whose ``ttl`` is over. Return the amount that its holder may still try to release."""
 
 
 @stored("Expiries")
@@ -121,7 +121,7 @@ class Expiries(Primitive):
         """Match a release of ``amount`` by ``owner`` to grants, and return the matched grants that have expired.
 
         The ``amount`` of each returned grant is the part of the release that was matched to it. Nothing is changed.
-        ``live`` are grants that have not expired, and must include all such grants of the owner's scope.
+        ``live`` are grants that have not expired, and must include all such grants of the caller's scope.
         """
         expired = self._expired.get(owner.scope)
         if expired is None:

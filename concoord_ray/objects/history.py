@@ -108,7 +108,7 @@ class History(Primitive):
                 del self._changes[self.version - len(self._changes) + 1]
 
     def keep_for(self, reader: str | None, version: int) -> None:
-        """Make ``reader`` active, so that the changes after ``version`` stay. None stands for the calling owner."""
+        """Make ``reader`` active, so that the changes after ``version`` stay. None stands for the caller."""
         reader = _name_of(reader)
         current().effects.changing()
         self._forget_idle_readers()

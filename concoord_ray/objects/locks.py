@@ -1,14 +1,14 @@
 """Locks, conditions and elections. The locks and the condition have the methods of those in ``threading``.
 
 All of them serve their calls first come, first served. A lock is released when its holder's process or Ray task ends.
-The holder is an *owner*: one thread or asyncio task, within one process and Ray task (``protocol.owners``).
+The holder is a *caller*: one thread or asyncio task, within one process and Ray task (``protocol.owners``).
 
 A holder that was paused may lose its lock without noticing, and then continue to write. So each grant has a fencing
 token. Pass the token to the resource that the lock protects, and have the resource refuse older tokens.
 
 A grant with a ``ttl`` also ends after that time, so that a holder that hangs does not keep the lock (``expiries``).
 
-**Lock, RLock.** At most one owner holds a lock at a time. Each grant has a token above all earlier ones of the whole
+**Lock, RLock.** At most one caller holds a lock at a time. Each grant has a token above all earlier ones of the whole
 ensemble. No call waits for a free lock, unless it also waits for other locks that are not free. Calls of ``lost`` are
 answered before the next grant. With the option ``linger``, a lock stays taken for some time after its holder has ended
 (the lock-delay of Chubby and Consul). During that time only a caller with the holder's name can get the lock. This lets
@@ -374,7 +374,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     # Steps that ``Condition`` applies to its lock.
 
     def _is_owned_by(self, owner: Owner) -> bool:
-        """Return whether this owner holds the lock."""
+        """Return whether this caller holds the lock."""
         return self._holder == owner
 
     def _give_up(self) -> _LockRequest:
@@ -535,7 +535,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return owner.label is not None and owner.label == self._holder.label and not request.locks
 
     def _admit_others_of(self, waiter: Waiter) -> None:
-        """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's owner."""
+        """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's caller."""
 
     def _is_current(self, token: int) -> bool:
         return token in (self._token, self._known_token)
@@ -561,17 +561,17 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
 @stored("RLock")
 class RLock(Lock):
-    """A re-entrant lock: its owner may acquire it again, and must release it as often. Only its owner may release it.
+    """A re-entrant lock: its holder may acquire it again, and must release it as often. Nobody else may release it.
 
-    The owner is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
-    another, it is a new owner. Acquiring the lock again gives the same token. Only the ``ttl`` of the first ``acquire``
-    counts.
+    The holder is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
+    another, it is a new caller. Acquiring the lock again gives the same token. Only the ``ttl`` of the first
+    ``acquire`` counts.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        #: The number of waiting ``acquire`` calls of each owner. When an owner's first call is granted, its other calls
-        #: are granted too. Otherwise the owner would wait for itself.
+        #: The number of waiting ``acquire`` calls of each caller. When a caller's first call is granted, its other
+        #: calls are granted too. Otherwise the caller would wait for itself.
         self._acquires: dict[Owner, int] = {}
 
     def __repr__(self) -> str:

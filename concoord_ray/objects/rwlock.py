@@ -1,8 +1,8 @@
-"""The read-write lock: many readers hold it, or one writer. Owners and ``ttl`` are as in ``locks``.
+"""The read-write lock: many readers hold it, or one writer. Holders and ``ttl`` are as in ``locks``.
 
 New calls queue behind waiting ones, so that neither side starves. The first call in the queue gets the lock as soon as
-it can. An owner that holds the lock, or waits for it, cannot ask for it again. If it could, two read acquires of one
-owner would share one grant, and the first release, or the cancellation of either call, would end the grant for both. A
+it can. A caller that holds the lock, or waits for it, cannot ask for it again. If it could, two read acquires of one
+caller would share one grant, and the first release, or the cancellation of either call, would end the grant for both. A
 writer that asked again would wait for itself.
 """
 
@@ -43,7 +43,7 @@ from concoord_ray.runtime.waiting import WaitQueue
 
 @stored("RWMode")
 class _RWMode(Enum):
-    """Whether an owner holds an ``RWLock`` for reading or for writing."""
+    """Whether a caller holds an ``RWLock`` for reading or for writing."""
 
     READ = "read"
     WRITE = "write"
@@ -59,7 +59,7 @@ class _RWHold(NamedTuple):
 
 @stored("RWGrant")
 class _RWGrant(NamedTuple):
-    """The data needed to undo a cancelled call's grant. ``number`` distinguishes it from the owner's later grants."""
+    """The data needed to undo a cancelled call's grant. ``number`` distinguishes it from the caller's later grants."""
 
     owner: Owner
     number: int
@@ -77,7 +77,7 @@ class RWLock(ShippedPrimitive):
         self._holds: dict[Owner, _RWHold] = {}
         #: Waiting calls, each with its ``ttl``.
         self._queue = WaitQueue()
-        #: The owners in the queue, and the mode that each waits for.
+        #: The callers in the queue, and the mode that each waits for.
         self._waiting: dict[Owner, _RWMode] = {}
         #: Calls of ``lost``.
         self._watchers = WaitQueue()
@@ -231,13 +231,13 @@ class RWLock(ShippedPrimitive):
         return not is_used and (self._expiries is None or self._expiries.is_empty)
 
     def _expire(self, owner: Owner, number: int) -> int:
-        """Take the lock from an owner whose ``ttl`` is over."""
+        """Take the lock from a holder whose ``ttl`` is over."""
         self._drop(owner, taken=True)
         self._admit()
         return 1
 
     def _expired_of(self, owner: Owner) -> int:
-        """Return the number of the owner's newest grant that has expired and was not released, or 0."""
+        """Return the number of the caller's newest grant that has expired and was not released, or 0."""
         late = () if self._expiries is None else self._expiries.late(owner, ())
         return next((grant.number for grant in late if grant.owner == owner), 0)
 

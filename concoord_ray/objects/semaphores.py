@@ -5,8 +5,8 @@ a grant, a release, a cancelled grant, the end of a holder or of a ``ttl``, and 
 
 **Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
 back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
-process ends. A release is matched to the oldest grant of the releasing owner. If the owner has none, it is matched to
-the oldest grant of the owner's process or Ray task. Failing that, and if anyone may release, it is matched to the
+process ends. A release is matched to the oldest grant of the releasing caller. If the caller has none, it is matched to
+the oldest grant of the caller's process or Ray task. Failing that, and if anyone may release, it is matched to the
 oldest grant of all. A release that matches no grant adds a permit. Wherever grants have a ``ttl``, the one that expires
 first is matched instead of the oldest. So a holder never loses a permit earlier than its own ``ttl`` says.
 
@@ -63,13 +63,13 @@ class OutstandingGrant:
         self.owner = owner
         self.since_ns = since_ns
         self.left = amount
-        #: All outstanding grants that a release by this grant's owner could be matched to, including this grant.
+        #: All outstanding grants that a release by this grant's holder could be matched to, including this grant.
         self.peers: OrderedDict[int, OutstandingGrant] = OrderedDict()
-        #: How much of this grant each owner has released.
+        #: How much of this grant each caller has released.
         self.returns: dict[Owner, int] = {}
 
 
-#: A key selects a set of grants: (scope, name) selects the grants of one owner, (scope,) the grants of one scope, and
+#: A key selects a set of grants: (scope, name) selects the grants of one caller, (scope,) the grants of one scope, and
 #: () all grants.
 _Key = tuple[Any, ...]
 
@@ -175,7 +175,7 @@ class Holdings:
         return left
 
     def _widest(self, owner: Owner) -> _Key:
-        """Return the key that selects all grants that a release by this owner can be matched to."""
+        """Return the key that selects all grants that a release by this caller can be matched to."""
         return () if self._by_anyone else (owner.scope,)
 
     def _reduce(self, hold: OutstandingGrant, amount: int) -> None:

@@ -136,8 +136,8 @@ class LogRepair:
     """Fetches missing decisions from other replicas, and sends this replica's decisions to other replicas.
 
     Decisions travel in pages: ``Decisions`` messages of about ``catch_up_page_bytes``. A replica requests one page at a
-    time. It repeats a request with growing timeouts, because a slow connection would otherwise fill up with copies of the
-    same page.
+    time. It repeats a request with growing timeouts, because a slow connection would otherwise fill up with copies of
+    the same page.
     """
 
     def __init__(self, outputs: Outputs, learner: Learner, config: Config) -> None:

@@ -14,7 +14,7 @@ Sessions:
 - R4. When a session ends, its calls that wait for the loss of a lock are answered first, then its other waiting calls
   are cancelled, and only then are its locks and permits released. Otherwise a released lock or permit could be granted
   to a waiting call of the same session.
-- R5. An owner is a thread of a session, with its asyncio task and Ray task if there are any. What a Ray task holds is
+- R5. A caller is a thread of a session, with its asyncio task and Ray task if there are any. What a Ray task holds is
   released when the task ends, because Ray reuses processes: the next task must not inherit the last one's locks. The
   end of a task cancels only those of its calls that wait for something that must be released later, such as a lock. Its
   other calls, such as a ``put``, go on; if one of them acquires such a thing later, that is released at once.

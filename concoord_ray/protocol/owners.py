@@ -1,4 +1,4 @@
-"""Owners, the threads or tasks that make calls, and scopes, the sets of owners that end together (Rule R5)."""
+"""Callers, the threads or tasks that make calls, and scopes, the sets of callers that end together (Rule R5)."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ import msgspec
 
 from concoord_ray.protocol.tags import stored
 
-#: Separates the thread's name from its Ray task in an owner's name.
+#: Separates the thread's name from its Ray task in a caller's name.
 IN_TASK = "@"
 
 
 @stored("Scope")
 class Scope(NamedTuple):
-    """The owners whose locks and permits are released together.
+    """The callers whose locks and permits are released together.
 
-    These are the owners in one Ray task of a session or, if ``task`` is empty, all that are outside of any task.
+    These are the callers in one Ray task of a session or, if ``task`` is empty, all that are outside of any task.
     """
 
     session: int
@@ -41,11 +41,14 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @stored("Owner", version=2)
 class Owner(msgspec.Struct, frozen=True, gc=False):
-    """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart."""
+    """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart.
+
+    Fields that hold one are called ``owner``, in snapshots and in reports. In prose that word is for archives.
+    """
 
     session: int
     name: str
-    #: The name that the caller has chosen for ``inspect()``. Comparisons of owners ignore it.
+    #: The name that the caller has chosen for ``inspect()``. Comparisons of callers ignore it.
     label: str | None = None
     #: The site of the call that waits or has acquired. Comparisons ignore it too.
     site: CallSite | None = None
@@ -61,7 +64,7 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def scope(self) -> Scope:
-        """The scope that the owner belongs to."""
+        """The scope that the caller belongs to."""
         return _scope_of(self.session, self.name)
 
 

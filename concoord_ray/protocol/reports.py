@@ -120,12 +120,12 @@ class ObjectUse:
 
 @dataclass(frozen=True, slots=True)
 class Deadlock:
-    """Owners that wait for each other in a cycle."""
+    """Callers that wait for each other in a cycle."""
 
     #: The objects in the cycle. Each lists and counts only the holders and waiters that are part of the cycle.
     objects: tuple[ObjectUse, ...]
     #: Why the cycle may end by itself, such as a timeout. If this is empty, the deadlock is certain: it lasts until one
-    #: of the owners is interrupted or ended, or somebody else releases its lock.
+    #: of the callers is interrupted or ended, or somebody else releases its lock.
     doubt: str = ""
 
 
@@ -137,7 +137,7 @@ class Contended:
     name: str | None
     class_name: str
     holders: tuple[Holder, ...]
-    #: At most one call of each owner, and how much of the ``depth`` of ``holders`` must be released before its turn.
+    #: At most one call of each caller, and how much of the ``depth`` of ``holders`` must be released before its turn.
     needs: tuple[tuple[Waiting, int], ...]
     #: As in ``runtime.context.Contention``.
     has_ttl: bool = False

@@ -616,7 +616,7 @@ class WorkerTasks:
         return known
 
     def names_of(self, owner: str) -> tuple[str, str]:
-        """Return the names that people know an owner's Ray task and its actor by. Either may be empty."""
+        """Return the names that people know a caller's Ray task and its actor by. Either may be empty."""
         if self.is_actor:
             self._actor_name = self._actor_name or ray.get_runtime_context().get_actor_name() or actor_class()
             return "", self._actor_name

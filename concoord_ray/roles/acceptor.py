@@ -30,7 +30,7 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
-from concoord_ray.roles.participant import Participant, ParticipantOwner, PeerSender, begin_again_if_free
+from concoord_ray.roles.participant import Participant, ParticipantHandler, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ _CHECK_INTERVAL_S = 1.0
 _JOURNAL_INTERVAL_S = 0.25
 
 
-class AcceptorRole(ParticipantOwner):
+class AcceptorRole(ParticipantHandler):
     """One acceptor of one ensemble."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:

@@ -124,7 +124,7 @@ async def begin_again_if_free(participant: Participant, mine: Path, has_begun: C
             )
 
 
-class ParticipantOwner(Protocol):
+class ParticipantHandler(Protocol):
     """The callbacks that a role implements for its ``Participant``."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
@@ -157,14 +157,14 @@ class Participant(PeerHandler):
         boot: Boot,
         process: ProcessInfo | None,
         discovery: Discovery,
-        owner: ParticipantOwner,
+        handler: ParticipantHandler,
         *,
         tick_interval_s: float | None = None,
         incarnation: int | None = None,
     ) -> None:
         """Create a participant. Clients pass no ``process``, and then neither listen nor report to the registries.
 
-        ``owner.tick`` is called only if ``tick_interval_s`` is given.
+        ``handler.tick`` is called only if ``tick_interval_s`` is given.
 
         An acceptor passes the ``incarnation`` that is stored in its data.
         """
@@ -174,9 +174,9 @@ class Participant(PeerHandler):
         self._last_push = 0.0, Directory(())
         self._process = process
         self._discovery = discovery
-        self._owner = owner
+        self._handler = handler
         #: Runs everything that the loop calls.
-        self.fail_stop = FailStop(owner.broken)
+        self.fail_stop = FailStop(handler.broken)
         self.peers = Peers(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
         self._address: Address | None = None
         self._registries: dict[int, Member] = {}
@@ -265,7 +265,7 @@ class Participant(PeerHandler):
         """Return this member's current report."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        return self._owner.report(MemberReport(self.me, self._address, self._process.node_id, self._process.pid))
+        return self._handler.report(MemberReport(self.me, self._address, self._process.node_id, self._process.pid))
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
@@ -283,7 +283,7 @@ class Participant(PeerHandler):
         if source.role is Role.REGISTRY:
             self._last_push = time.monotonic(), directory
         self._directory_cache.told(source, directory, time.monotonic(), self.peers.is_connected)
-        self._owner.directory_changed(directory)
+        self._handler.directory_changed(directory)
 
     def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
         """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
@@ -345,7 +345,7 @@ class Participant(PeerHandler):
                 else:
                     messages.append(message)
             if messages:
-                self._owner.receive(member, messages)
+                self._handler.receive(member, messages)
         except Exception as error:
             self.fail_stop.step_failed(error)
 
@@ -362,14 +362,14 @@ class Participant(PeerHandler):
             self._registries[member.index] = member
             self._heard_at_s[member] = time.monotonic()
             self.tell_registries()
-        self._owner.connected(member)
+        self._handler.connected(member)
 
     def _closed(self, member: Member) -> None:
         if member.role is Role.REGISTRY and not self.peers.is_connected(member):
             self._heard_at_s.pop(member, None)
             if self._registries.get(member.index) == member:
                 del self._registries[member.index]
-        self._owner.disconnected(member)
+        self._handler.disconnected(member)
 
     async def _keep_registries(self) -> None:
         """Stay connected to every registry, and report to each regularly.
@@ -440,7 +440,7 @@ class Participant(PeerHandler):
             self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, self._tick, True)
         else:
             self._set_ticker(interval_s)
-            self._owner.tick(now_s)
+            self._handler.tick(now_s)
 
 
 def exit_broken(member: Member, error: BaseException) -> NoReturn:

@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantOwner, exit_broken
+from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantHandler, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ _LATE_AFTER_S = 1.0
 _ASK_INTERVAL_S = 5.0
 
 
-class RegistryRole(ParticipantOwner):
+class RegistryRole(ParticipantHandler):
     """One registry of one ensemble. It knows only what it was told over connections that are still open."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:

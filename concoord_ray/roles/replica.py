@@ -47,7 +47,7 @@ from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.participant import (
     FailStop,
     Participant,
-    ParticipantOwner,
+    ParticipantHandler,
     PeerSender,
     begin_again_if_free,
 )
@@ -74,7 +74,7 @@ _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
 
-class ReplicaRole(ParticipantOwner):
+class ReplicaRole(ParticipantHandler):
     """One replica of one ensemble."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:

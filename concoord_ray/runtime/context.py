@@ -70,7 +70,7 @@ class CallContext:
     @property
     def owner(self) -> Owner:
         """The caller of the method."""
-        if self._owner is None:  # Most calls never need their owner.
+        if self._owner is None:  # Most calls never need their caller.
             self._owner = Owner(self.session, self._caller, None, self._site)
         return self._owner
 

@@ -37,7 +37,7 @@ _REPORT_ELECTIONS = 2
 _PATIENCE = 20
 #: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
 _LONG_PATIENCE = 240
-#: A request is repeated after this multiple of the time that the last answer took, so as not to flood a slow connection.
+#: A request is repeated after this multiple of the time that the last answer took, not to flood a slow connection.
 _SLOWER = 4
 #: The snapshot number in a pull that accepts any snapshot which is new enough.
 _ANY = -1

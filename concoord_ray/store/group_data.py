@@ -55,7 +55,7 @@ from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import deep_stack
 from concoord_ray.runtime.methods import static
 from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_code
-from concoord_ray.store.groups import Group, Record, owner_of
+from concoord_ray.store.groups import Group, Record, object_id_of
 
 Reference = tuple[Any, ...]
 #: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
@@ -78,7 +78,7 @@ class Reached(NamedTuple):
 
     objects: set[int]
     #: The ids of the objects whose primitives were reached.
-    owners: set[int]
+    through_primitives: set[int]
     #: The classes that are not in the group's code.
     classes: list[type]
 
@@ -166,7 +166,7 @@ class _DataPickler(StatePickler):
         #: The replicated objects, including deleted ones, that the most recently written data contain, by object id.
         self.reached: dict[int, Any] = {}
         #: The ids of the objects whose primitives the most recently written data contain.
-        self.owners: set[int] = set()
+        self.through_primitives: set[int] = set()
         self.classes: list[type] = []
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
@@ -175,7 +175,7 @@ class _DataPickler(StatePickler):
         self._records = {identity(record.instance): record for record in group.objects.values()}
         alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
         self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
-        self.restores_itself, self.reached, self.owners = False, {}, set()
+        self.restores_itself, self.reached, self.through_primitives = False, {}, set()
         try:
             self.dump(value)
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
@@ -201,7 +201,7 @@ class _DataPickler(StatePickler):
         elif issubclass(kind, (type, FunctionType)):
             return self._reduce_function_or_class(obj)
         elif issubclass(kind, Primitive):
-            self.owners.add(obj.object_id)
+            self.through_primitives.add(obj.object_id)
         if kind not in self._runs_to_restore:
             self._runs_to_restore[kind] = runs_to_restore(obj)
         self.restores_itself |= self._runs_to_restore[kind]
@@ -403,7 +403,7 @@ class Writer:
         """
         pickler = _OutOfOrder(self)
         self._pickle(pickler, group, _contents({each: group.objects[each] for each in roots}, targets))
-        return Reached(set(pickler.reached), pickler.owners, pickler.classes)
+        return Reached(set(pickler.reached), pickler.through_primitives, pickler.classes)
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
         self._exports_of(group.codes)
@@ -504,7 +504,7 @@ def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]
     by_id: dict[int, list[Alarm]] = {}
     for target in targets:
         if type(target) is Alarm:
-            by_id.setdefault(owner_of(target), []).append(target)
+            by_id.setdefault(object_id_of(target), []).append(target)
     return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
 
 

@@ -55,7 +55,7 @@ class Stub(Primitive):
         return self
 
 
-def owner_of(target: Any) -> int:
+def object_id_of(target: Any) -> int:
     """Return the id of the object that a waiter, alarm, grant or primitive belongs to. The object may be deleted."""
     object_id: int = (target.primitive if isinstance(target, (Alarm, RevocableGrant)) else target).object_id
     return object_id
@@ -170,7 +170,7 @@ class Group:
 
     def has(self, target: Any) -> bool:
         """Return whether a waiter, alarm, grant or primitive belongs to this group."""
-        object_id = owner_of(target)
+        object_id = object_id_of(target)
         return object_id in self.objects or object_id in self.deleted
 
     def add_installed(self, packages: Iterable[str]) -> None:

@@ -170,10 +170,7 @@ class ObjectTable:
         matches any module, because other processes import a script under the name of its file.
         """
         record = self._objects[self._names[name]]
-        for full_name in (
-            record.code.stored.full_name,
-            *(full_name for _, full_name in record.past_classes if full_name),
-        ):
+        for full_name in (record.code.stored.full_name, *(each for _, each in record.past_classes if each)):
             module, _, qualname = full_name.partition(":")
             asked = origin.removesuffix(f".{qualname}")
             if not origin or (asked != origin and (module == asked or "__main__" in (module, asked))):
@@ -703,7 +700,7 @@ class ObjectTable:
         writer, targets = Writer(self.library, self._effects), self._effects.inbound.of(group)
         if group.deleted:
             left = writer.reached_from(group, group.objects, targets)
-            for object_id in group.deleted.keys() - left.objects - left.owners:
+            for object_id in group.deleted.keys() - left.objects - left.through_primitives:
                 del group.deleted[object_id], self._deleted[object_id]
         reached = writer.reached_from(group, filter(is_kept, group.objects), targets).objects
         return [object_id for object_id in group.objects if object_id not in reached]

@@ -63,7 +63,7 @@ def use(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
 
 
 def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None]) -> WaitGraph:
-    """Return the holds and waits of the owners that both wait and are waited for. Only those can be in a deadlock."""
+    """Return the holds and waits of the callers that both wait and are waited for. Only those can be in a deadlock."""
     waiting = {session.id: session for session in sessions if session.parked}
     contentions = [each for primitive in _in_use(waiting.values()) if (each := primitive._contention()) is not None]
     holders = {_key(held) for each in contentions for held in each.granter._held()[1]}
@@ -84,9 +84,9 @@ def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | N
 
 
 def _among(contention: Contention, owners: Container[tuple[int, str]]) -> tuple[list[Held], list[tuple[Waiter, int]]]:
-    """Return the grants of these owners, and their calls that would still wait if all other holders had released.
+    """Return the grants of these callers, and their calls that would still wait if all other holders had released.
 
-    Of several calls of one owner, this keeps the one that blocks it, or else the first.
+    Of several calls of one caller, this keeps the one that blocks it, or else the first.
     """
     held, of_others = [], 0
     for each in contention.granter._held()[1]:
@@ -106,7 +106,7 @@ def _among(contention: Contention, owners: Container[tuple[int, str]]) -> tuple[
 
 
 def _key(who: Held | Waiter) -> tuple[int, str]:
-    """Return what identifies an owner. A tuple is hashed several times faster than an ``Owner``."""
+    """Return what identifies a caller. A tuple is hashed several times faster than an ``Owner``."""
     return who.owner.session, who.owner.name
 
 

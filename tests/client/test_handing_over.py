@@ -11,7 +11,7 @@ from concoord_ray.client import calls, leader_client
 from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, PausingTimeout, PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.peers import Links, Target
+from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Leading, NotLeader
 from concoord_ray.roles.directory import MembersChanged, Moved
@@ -116,8 +116,8 @@ def test_a_client_that_was_sent_on_goes_to_a_third_run_and_never_back(
 ) -> None:
     blue, green, third = (Target(Member(Role.REGISTRY, 0, each), Address("a host", each)) for each in (1, 2, 3))
     aimed: dict[Role, dict[Member, Address]] = {}
-    monkeypatch.setattr(Links, "aim", lambda _, role, targets: aimed.update({role: dict(targets)}))
-    monkeypatch.setattr(Links, "targets", lambda _, role: aimed.get(role, {}))
+    monkeypatch.setattr(Peers, "aim", lambda _, role, targets: aimed.update({role: dict(targets)}))
+    monkeypatch.setattr(Peers, "targets", lambda _, role: aimed.get(role, {}))
     process = Process(sent)
 
     def after_finding(*found: Target | None) -> dict[Member, Address]:

@@ -20,7 +20,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import Handle, MemberStatus
 from concoord_ray.net.handshake import PeerIdentity
-from concoord_ray.net.peers import Links, Target
+from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Call, Entry, Outcome, decode_plain, encode_message
 from concoord_ray.protocol.messages import NotLeader, Read, Reply
@@ -92,19 +92,19 @@ class Reader:
         self._is_connected = threading.Event()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
-        self._links = Links(PeerIdentity(plan.ensemble, Member(Role.CLIENT, 0, 1)), plan.secret, plan.config, self)
+        self._peers = Peers(PeerIdentity(plan.ensemble, Member(Role.CLIENT, 0, 1)), plan.secret, plan.config, self)
         self._target = Target(self._member, replica.address)
 
     def __enter__(self) -> Reader:
         self._thread.start()
-        self._loop.call_soon_threadsafe(self._links.aim, Role.REPLICA, [self._target])
+        self._loop.call_soon_threadsafe(self._peers.aim, Role.REPLICA, [self._target])
         assert self._is_connected.wait(30)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        asyncio.run_coroutine_threadsafe(self._links.close(), self._loop).result(30)
+        asyncio.run_coroutine_threadsafe(self._peers.close(), self._loop).result(30)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(30)
         self._loop.close()
@@ -114,7 +114,7 @@ class Reader:
         seq = -1 - len(self._floors)
         self._floors[seq] = at_least
         read = Read(Entry(1, seq, (), encode_message(Call(self._object_id, "getvalue", "", b""))))
-        self._loop.call_soon_threadsafe(self._links.send, self._member, encode(read))
+        self._loop.call_soon_threadsafe(self._peers.send, self._member, encode(read))
 
     def check(self) -> None:
         """Check that the old leader has refused a read, and answered none with an old value."""

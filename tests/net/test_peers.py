@@ -30,7 +30,7 @@ class Line:
         return not self.is_closed
 
 
-class Owner:
+class Recorder:
     def __init__(self) -> None:
         self.linked: list[Member] = []
         self.told: list[tuple[str, Member]] = []
@@ -51,30 +51,30 @@ class Owner:
 
 
 def test_connections_of_clients_are_limited_and_those_of_members_are_not() -> None:
-    owner = Owner()
-    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=2), owner)
+    handler = Recorder()
+    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=2), handler)
     lines = [Line(Role.CLIENT, 1), Line(Role.GATEWAY, 2), Line(Role.CLIENT, 3)]
     for line in lines:
         peers.opened(line)
     assert [line.is_closed for line in lines] == [False, False, True]
     peers.opened(Line(Role.REPLICA, 4))
-    assert [member.incarnation for member in owner.linked] == [1, 2, 4]
+    assert [member.incarnation for member in handler.linked] == [1, 2, 4]
     peers.closed(lines[2], None)
-    assert len(owner.linked) == 3
+    assert len(handler.linked) == 3
     peers.closed(lines[0], None)
     again = Line(Role.CLIENT, 5)
     peers.opened(again)
     assert not again.is_closed
-    assert again.peer.member in owner.linked
+    assert again.peer.member in handler.linked
 
 
 def test_dialed_peers_are_never_refused() -> None:
-    owner = Owner()
-    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=1), owner)
+    handler = Recorder()
+    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=1), handler)
     lines = [Line(Role.GATEWAY, n, dialed=True) for n in range(3)]
     for line in lines:
         peers.opened(line)
-    assert len(owner.linked) == 3
+    assert len(handler.linked) == 3
     for line in lines:
         peers.closed(line, None)
     assert peers._clients == 0
@@ -84,7 +84,7 @@ def test_closing_links_accept_no_new_targets(new_loop: Loop) -> None:
     """A member that is leaving may still hear of new members."""
 
     async def main() -> None:
-        peers = Peers(REPLICA, SECRET, Config(), Owner())
+        peers = Peers(REPLICA, SECRET, Config(), Recorder())
         first = [Target(Member(Role.ACCEPTOR, 0, 1), Address("127.0.0.1", 1))]
         peers.aim(Role.ACCEPTOR, first)
         await asyncio.sleep(0)
@@ -99,29 +99,29 @@ def test_closing_links_accept_no_new_targets(new_loop: Loop) -> None:
 
 
 def test_a_peer_that_dials_again_replaces_its_earlier_connection() -> None:
-    owner = Owner()
-    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=1), owner)
+    handler = Recorder()
+    peers: Any = Peers(REPLICA, SECRET, Config(max_client_connections=1), handler)
     old, new = Line(Role.CLIENT, 1), Line(Role.CLIENT, 1)
     member = old.peer.member
     peers.opened(old)
     peers.opened(new)
     assert (old.is_closed, new.is_closed) == (True, False)
-    assert owner.told == [("opened", member), ("closed", member), ("opened", member)]
+    assert handler.told == [("opened", member), ("closed", member), ("opened", member)]
     peers.send(member, b"word")
     assert (old.sent, new.sent) == ([], [b"word"])
     peers.closed(old, None)
     assert peers.is_connected(member)
-    assert len(owner.told) == 3
+    assert len(handler.told) == 3
     peers.closed(new, None)
     assert not peers.is_connected(member)
-    assert owner.told[3:] == [("closed", member)]
+    assert handler.told[3:] == [("closed", member)]
     peers.opened(Line(Role.CLIENT, 2))
-    assert len(owner.linked) == 1
+    assert len(handler.linked) == 1
 
 
 def test_a_late_connection_of_a_peer_is_replaced_by_its_next_one() -> None:
     """The peer finds that the connection it uses is closed, and dials again."""
-    peers: Any = Peers(REPLICA, SECRET, Config(), Owner())
+    peers: Any = Peers(REPLICA, SECRET, Config(), Recorder())
     current, late, again = (Line(Role.CLIENT, 1) for _ in range(3))
     for line in (current, late):
         peers.opened(line)
@@ -134,8 +134,8 @@ def test_a_late_connection_of_a_peer_is_replaced_by_its_next_one() -> None:
 
 
 def test_two_members_that_dial_each_other_keep_both_connections() -> None:
-    owner = Owner()
-    peers: Any = Peers(REPLICA, SECRET, Config(), owner)
+    handler = Recorder()
+    peers: Any = Peers(REPLICA, SECRET, Config(), handler)
     theirs, ours, again = Line(Role.REPLICA, 1), Line(Role.REPLICA, 1, dialed=True), Line(Role.REPLICA, 1)
     for line in (theirs, ours, again):
         peers.opened(line)

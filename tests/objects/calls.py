@@ -72,7 +72,7 @@ class Story:
     def does(self, who: str, method: str, *args: Any, of: int | None = None, **kwargs: Any) -> dict[str, Any]:
         """Call, as ``who``: every call that this answers, by ``who``, or ``who.method`` of one that waits for news.
 
-        ``who`` is a session, or "session:owner". An error is told as its type.
+        ``who`` is a session, or "session:caller". An error is told as its type.
         """
         name, _, owner = who.partition(":")
         client = self.session(name)

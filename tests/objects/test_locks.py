@@ -413,7 +413,7 @@ def asked_twice(story: Story, timeout: float = -1) -> tuple[int, int]:
 
 
 def test_waiting_calls_of_one_owner_are_granted_an_rlock_together() -> None:
-    """With a free lock both are granted; here the second would otherwise wait for its own owner."""
+    """With a free lock both are granted; here the second would otherwise wait for its own caller."""
     story = RestoredStory(RLock)
     first, second = asked_twice(story)
     assert isinstance(story.log, RestoredLog)
@@ -669,7 +669,7 @@ def test_acquiring_an_rwlock_again_raises_and_blocks_nobody(held: str, asked: st
 @pytest.mark.parametrize("first", ["read", "write"])
 @pytest.mark.parametrize("second", ["read", "write"])
 def test_a_second_waiting_call_of_one_owner_for_an_rwlock_raises(first: str, second: str) -> None:
-    """Two reads of one owner would be one hold, and one release would let a writer in beside the other."""
+    """Two reads of one caller would be one hold, and one release would let a writer in beside the other."""
     story = Story(RWLock)
     story.does("w", "acquire_write")
     assert story.does("a", f"acquire_{first}") == {}

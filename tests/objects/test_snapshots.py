@@ -335,7 +335,7 @@ def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) ->
 
 
 def callers_in(root: object) -> list[Owner | Scope]:
-    """Return all owners and scopes that can be reached from an object."""
+    """Return all callers and scopes that can be reached from an object."""
     seen, todo = {id(root): root}, [root]
     while todo:
         for each in gc.get_referents(todo.pop()):

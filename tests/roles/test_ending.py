@@ -35,7 +35,7 @@ class Bug(Exception):
 
 
 class Fragile:
-    """Implements ``roles.participant.ParticipantOwner``: fails in one of its steps."""
+    """Implements ``roles.participant.ParticipantHandler``: fails in one of its steps."""
 
     def __init__(self, where: str) -> None:
         self._where = where
@@ -73,23 +73,23 @@ class Fragile:
 def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
 
     async def scenario() -> None:
-        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner, tick_interval_s=0.01)
+        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), handler, tick_interval_s=0.01)
         if where == "tick":
             await participant.start()
-            await until(lambda: bool(owner.faults))
+            await until(lambda: bool(handler.faults))
         for _ in range(2):
             participant.peer_connected(PEER)
             participant.received_from_peer(PEER, [encode(Leading())])
             participant.received_from_peer(PEER, [encode(Directory(()))])
-            participant.peer_has_room(lambda: owner.tick(0.0))
+            participant.peer_has_room(lambda: handler.tick(0.0))
             participant.peer_disconnected(PEER)
         await participant.stop()
 
-    owner = Fragile(where)
+    handler = Fragile(where)
     asyncio.run(scenario())
-    assert [str(fault) for fault in owner.faults] == [where]
-    assert owner.steps.count(where) == 1
-    assert owner.steps[-1] == where
+    assert [str(fault) for fault in handler.faults] == [where]
+    assert handler.steps.count(where) == 1
+    assert handler.steps[-1] == where
 
 
 def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
@@ -97,15 +97,15 @@ def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
     nonsense = [b"", b"\xc1", b"\x91" * 200_000, report.replace(b"a host", b"a\xffhost")]
 
     async def scenario() -> None:
-        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), owner)
+        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), handler)
         for payload in nonsense:
             participant.received_from_peer(PEER, [payload, encode(Leading())])
         await participant.stop()
 
-    owner = Fragile("nowhere")
+    handler = Fragile("nowhere")
     asyncio.run(scenario())
-    assert not owner.faults
-    assert owner.steps == ["receive"] * len(nonsense)
+    assert not handler.faults
+    assert handler.steps == ["receive"] * len(nonsense)
 
 
 def test_a_failed_background_task_ends_the_role_but_a_cancelled_one_does_not() -> None:

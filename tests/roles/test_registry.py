@@ -56,7 +56,7 @@ class Ray:
 
 
 class Idle:
-    """Implements ``roles.participant.ParticipantOwner``: a member that does nothing."""
+    """Implements ``roles.participant.ParticipantHandler``: a member that does nothing."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
     def connected(self, member: Member) -> None: ...

@@ -4,9 +4,9 @@
 order and reliable while a connection is up, both ends told when it opens or closes, messages in flight lost then.
 Messages are bytes, so that no two hosts ever share an object.
 
-**Routes** between hosts can be broken. A **cut** route loses what is sent over it, a **clogged** one holds it until it is
-unclogged. Faults overlap freely: a route is cut as long as any cut covers it. Faults hold for hosts, not for members: a
-member that restarts as a new incarnation is still behind the same partition.
+**Routes** between hosts can be broken. A **cut** route loses what is sent over it, a **clogged** one holds it until it
+is unclogged. Faults overlap freely: a route is cut as long as any cut covers it. Faults hold for hosts, not for
+members: a member that restarts as a new incarnation is still behind the same partition.
 
 **Connections** are duplex streams, one per pair of members. Each end has its own belief. An end closes when its peer's
 close reaches it, when it notices that the route is cut, or by itself; only when both ends are closed is the pair
