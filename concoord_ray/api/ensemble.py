@@ -14,7 +14,6 @@ import functools
 import logging
 import os
 import re
-import secrets
 import time
 import uuid
 from collections.abc import Mapping
@@ -344,7 +343,7 @@ def _first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, 
     if config.archive:
         return first_run(name, config, given, wish, until_s)
     if (run := find_stopped(name, config, until_s)) is None:
-        return Run(Plan(name, uuid.uuid4().hex, secrets.token_bytes(32), config))
+        return Run(Plan(name, uuid.uuid4().hex, records.new_secret(), config))
     run = for_restart(run, given)
     if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
         return first_run(name, run.plan.config, given, wish, until_s)

@@ -201,7 +201,7 @@ def recover(
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
     ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
-    plan = Plan(name, ensemble, secrets.token_bytes(32), config, generation, rescued=rescued, replaced=replaced)
+    plan = Plan(name, ensemble, records.new_secret(), config, generation, rescued=rescued, replaced=replaced)
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)

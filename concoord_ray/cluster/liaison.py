@@ -13,7 +13,6 @@ import contextlib
 import functools
 import logging
 import math
-import secrets
 import threading
 import time
 import uuid
@@ -199,7 +198,7 @@ def _plan_of(
             f"archive=..., force=True). To start from the archive, move {config.storage}/{name} away on every node."
         )
     if step.secret is not Secret.KEPT:
-        secret = _join(chain, last, step.standing) if last and step.secret is Secret.ASKED else secrets.token_bytes(32)
+        secret = _join(chain, last, step.standing) if last and step.secret is Secret.ASKED else records.new_secret()
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:

@@ -50,8 +50,14 @@ if TYPE_CHECKING:
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
 _TOKEN_BYTES = 8
+_SECRET_BYTES = 32
 #: Events are kept by kind, so that a thousand expired sessions do not hide an election.
 _EVENTS_PER_KIND = 8
+
+
+def new_secret() -> bytes:
+    """Return the secret for a new ensemble, which every process must prove to know when it connects to a member."""
+    return secrets.token_bytes(_SECRET_BYTES)
 
 
 def new_run_id() -> str:
