@@ -25,6 +25,6 @@ plan of faults; ``cluster`` is the ensemble, and decides which failures it must 
 calls. ``invariants`` hold at every step, ``final_checks`` at the end. ``run`` runs one seed or many. The ``mutants``
 are known mistakes that the simulator must find.
 
-``history``, ``models`` and ``linearizability`` know nothing of the simulator: they also check histories recorded on
-Ray.
+``call_history``, ``models`` and ``linearizability`` know nothing of the simulator: they also check histories recorded
+on Ray.
 """
