@@ -1,7 +1,12 @@
 """The archive: an ensemble's snapshots and decided log in object storage, and which run owns them.
 
 ``<url>/<ensemble name>/`` has snapshot files, and one **chain** of numbered **links**. A link has the next part of the
-log, names the newest snapshot, and is its owner's sign of life. The models are Litestream and SlateDB's fencing.
+log, names the newest snapshot, and is its owner's sign of life. The models are Litestream and SlateDB's fencing::
+
+    log/  …  41 log ── 42 log ── 43 release ── 44 claim ── 45 log  …      each by put-if-absent
+                └─────────┴──────▶ snapshots/41-…  ◀── and so on: every link names the newest snapshot
+
+The rules:
 
 - A1. Links are written only by put-if-absent, each under the number after the last. So the chain has no forks.
 - A2. A run writes links only after its own claim, and only while the last link is its own and is no release. A run
@@ -23,6 +28,43 @@ log, names the newest snapshot, and is its owner's sign of life. The models are 
   the next owner has watched. A restore to a wall time is refused unless the log has one state for it (``timeline``).
 - A10. A fenced run may have calls that the chain lacks. It is over only when it has saved its last state as a backup:
   under ``fenced/``, where nothing deletes it, or on a disk if the bucket refuses.
+
+**One cluster** writes and ends like this:
+
+1. ``writer`` is pure, and decides what the leader writes next; ``roles.archiver`` makes the requests in threads. The
+   writer reads the replica's own log, so nothing is added to the path of a call, and any leader can go on.
+2. If a link's number is taken, the writer reads the end of the ``chain``. A link of its own run was a deposed leader's,
+   or its own whose answer was lost. A link of another run fences it.
+3. A run ends by a stop-sign to its **last view**, whose leaders serve nobody. So the log fixes the final state, whoever
+   leads or restarts. In an orderly end the leader then uploads that state, and writes the release.
+4. The next start restores the last link's state. Its claim comes last, just before the first view is decided.
+
+Calls never wait for the archive, so it is no lease: a run that is cut off from both the bucket and its successor goes
+on serving. Its generation is lower than its successor's, so fencing tokens still tell them apart.
+
+**Between clusters**, the pure ``standing.next_step`` decides every start, recovery, hand-over and takeover.
+``cluster.lookout`` finds out what it asks for, ``cluster.liaison`` takes the step, and ``cluster.wishes`` has ``init``,
+``take_over`` and ``shutdown`` record a wish and wait. An update goes like this:
+
+1. The new cluster gets the owner's secret through the bucket (``admission``), and becomes a guest. Its members start,
+   wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays never
+   talk, so their versions may differ.
+2. The old cluster is drained. Its leader stops serving, so clients keep their unanswered calls, and writes a release
+   that names the guest.
+3. The guest seeds its waiting replicas, claims, and decides the view. No process starts.
+4. The old cluster replaces its run by a client. Clients and gateways belong to the ensemble's id and secret, not to a
+   run, so in both clusters they forget all members, and go on as after a change of leader.
+
+Nothing in the pause waits for a poll. The old leader serves until it can take its last snapshot at once
+(``ChainWriter.may_end``). After the release it sends its clients to the guest's registries (``Moved``), and the first
+to arrive wakes the guest's liaison. A client that misses this asks Ray (``MembersChanged``).
+
+Meanwhile the old leader, and then the waiting replicas, answer clients' probes with ``HandingOver``: the last moment at
+which the work went on and the bucket had no claim. Clients count their timeouts and their leases from that moment. That
+is safe, because the next leader starts every lease anew after its claim.
+
+Without a release the sessions cannot go on, since the last calls may be missing. The next run then has a new id and a
+new secret.
 
 Nothing here needs Ray, unpickles anything, or stores the ensemble's secret.
 """

@@ -13,4 +13,34 @@ Terms: an *entry* is a command with its number in a session. A call is *parked* 
 example for a lock; the lock, permit or item that it then gets is a *grant*. A *release* is a call that gives a grant
 back (``MethodFlag.GIVES_BACK``). It is executed whatever happens to its caller. The *loop* is the client's event loop.
 A call's *ending* is its reply, or the error with which it was given up.
+
+**A call**, such as ``account.deposit(5)``, goes like this:
+
+1. ``api.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
+2. ``tracker`` numbers it within this process's session, and ``session`` sends it to each new leader until it is
+   answered. A thread that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself
+   (``fast_path``).
+3. The leader has it decided in a slot, and every replica executes it (see ``serving``).
+4. The leader replies, and ``calls`` turns the reply into a value or an exception.
+
+In its process a call is one ``PendingCall``, whose states ``calls.CallState`` draws. There are four ways to wait for
+it, which differ in the record's ``on_end`` and in what cancels them:
+
+- A blocking call or a ``with`` block waits in a ``Sleeper``, which gives a Ray task's CPU back after 10 ms. Before
+  that, a call that cannot park may wait up to 100 ms on the socket of the fast path. Ctrl-C cancels it.
+- ``await`` waits for an asyncio future, and is cancelled with its task.
+- A proxy's ``Future`` is cancelled by ``future.cancel()``.
+- An ``ObjectRef`` is cancelled by ``ray.cancel``, and that of an acquire also by dropping it.
+
+**A ref**, as from ``sem.acquire.remote()``, goes like this:
+
+1. ``cluster.refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing. If a permit
+   is free, the reply arrives meanwhile, and the caller gets a ref that has its value already.
+2. Otherwise the replicas park the call, which stays ``SENT``. The process starts the Ray task ``collect`` on its node's
+   gateway, and returns that task's ref. The task only waits; the gateway never sees the call.
+3. Somebody's ``release`` grants the permit, and the leader replies: ``ANSWERED``. The process posts the reply to the
+   gateway under the task's id, ``collect`` returns it, and ``ray.get(ref)`` wakes. If the gateway dies, Ray runs
+   ``collect`` again and the process posts again.
+4. Ray tells the process that the ref has resolved: ``DONE``. If Ray says instead that the task was cancelled, or the
+   last ref is dropped before step 3, a ``Cancel`` in the log takes the call out of the queue, or releases its permit.
 """

@@ -58,7 +58,21 @@ KEEP_CPU_S = 0.01
 
 
 class CallState(Enum):
-    """The state of a call. ARCHITECTURE.md draws the transitions, and ``tracker.CallTracker`` makes them."""
+    """The state of a call. ``tracker.CallTracker`` makes the transitions::
+
+           no session yet       refused without effect: overload, or an idle session has expired
+          ┌──────▶ QUEUED ◀──────┐
+          │           └───────┐  │
+          │                   ▼  │      reply that may grant              caller has the result
+         NEW ───────────────▶ SENT ─────────────────────────▶ ANSWERED ─────────────────────────▶ DONE
+                              │  │                               │ cancel                         ▲  ▲
+                              │  │ cancel, or no leader          ▼            Cancel is executed  │  │
+                              │  └─────────────────────────▶ CANCELLING ──────────────────────────┘  │
+                              └────────────────────────────── any other reply ───────────────────────┘
+
+    A call that is cancelled before it has a number is ``DONE`` at once. One that times out stays ``SENT`` while the log
+    decides between its result and CallTimeout. A release is never cancelled.
+    """
 
     #: The call has not been handed to the client's loop yet.
     NEW = auto()

@@ -1,6 +1,6 @@
 """``CallTracker`` moves each call through its states, and manages the session that all calls of this process use.
 
-ARCHITECTURE.md draws the states. Invariants:
+``calls.CallState`` draws the states. Invariants:
 
 - Calls are numbered and sent in the order in which they start.
 - A call that may have been granted something is acknowledged only after its caller has the result, or after the log

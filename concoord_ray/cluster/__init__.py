@@ -3,4 +3,21 @@
 ``records`` stores what should exist, ``placement`` decides the next change, ``actors`` carries it out in Ray, and
 ``reconciler`` repeats these three. ``members`` starts, resizes and stops an ensemble for a user, and ``attachment``
 connects a caller's process to one.
+
+**A start** goes like this:
+
+1. ``api.ensemble.init`` looks the ensemble's name up in the GCS (``records``) and, with storage, asks what the nodes'
+   disks have (``restart``). With an archive, ``liaison`` decides how the run begins.
+2. ``members`` creates the placement groups and the actors, and decides the first view by put-if-absent. A job with a
+   ``runtime_env`` leaves their creation to the reconciler (``environment``).
+3. The replicas elect a leader, and the client opens its session.
+
+**A move** to another node goes like this:
+
+1. The **reconciler**, an actor on the head, observes nodes, drains and members, the latter by the directory while all
+   is well (``directory_watch``). The pure ``placement.next_step`` chooses one step; resizes, lost nodes and the return
+   to data on disk are steps too.
+2. The new ``Layout`` goes into the GCS by compare-and-set, and ``actors.realize`` makes placement groups and actors
+   match it. For a move it starts **successors** on the other node, whose index is higher by 100.
+3. ``paxos.membership`` takes them into the view when they have caught up. A later step stops the old members.
 """

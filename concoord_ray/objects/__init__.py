@@ -3,6 +3,11 @@
 A class is shipped if it derives from ``bases.Shipped`` and ``concoord_ray/__init__.pyi`` lists it. There is no other
 list. ``objects.Lock`` is the plain class, and ``concoord.Lock`` is a subclass of it with ``@replicated``.
 
+To add a primitive, copy ``CountDownLatch`` in ``events``, or a semaphore if callers *hold* what it grants, and give the
+copy its own tag in ``@stored``. A method calls ``effects.changing()`` before it changes anything, which refuses that in
+a read. ``runtime.context.Primitive`` has the hooks for timeouts, cancellations and ended sessions. ``@with_block``
+declares a ``with`` block, which ``client.blocks`` runs.
+
 Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
 """
 

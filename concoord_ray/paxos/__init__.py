@@ -1,7 +1,18 @@
 """Consensus: Multi-Paxos with separate acceptors (*Paxos Made Moderately Complex*, van Renesse and Altinbuken, 2015).
 
-Everything here is pure: a role feeds in messages and the time, then persists and sends what ``Outputs`` asks for. Other
-docstrings cite the rules below by number ("Rule P4"). The rules of the replicated state machine are in ``protocol``.
+Everything here is pure: a role feeds in messages and the time, then persists and sends what ``Outputs`` asks for.
+
+**The leader changes** when a follower finds it silent, or its connection closed, or when clients keep probing because
+they hear no leader. The follower checks that it reaches a majority of acceptors, and raises the ballot (``election``).
+In phase 1 it learns what may have been chosen, and proposes that again (``leader``). Clients then send their unanswered
+calls again, and the log executes each once.
+
+**The members change** when the leader finds that one is gone with its data, and that a new incarnation answers in its
+place (``membership``). It proposes a stop-sign with the new view. Once that is chosen, the old epoch ends, and the new
+view's acceptors decide. ``replica`` waits until the others have followed, and ``serving.transfer`` brings new replicas
+a snapshot.
+
+Other docstrings cite the rules below by number ("Rule P4"). Those of the replicated state machine are in ``protocol``.
 
 Consensus:
 
