@@ -33,6 +33,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # By default, a worker that Ray starts gets a thirtieth of the CPU time of any other process, such as a simulator.
 os.environ.setdefault("RAY_worker_niceness", "0")
+# Ray gives up on a worker after 60 s, which a busy machine can need.
+os.environ.setdefault("RAY_worker_register_timeout_seconds", "150")
 
 #: Number of seeds that `make test` runs of a test with a ``seed`` parameter; tests of the others are marked `slow`.
 QUICK_SEEDS = 2

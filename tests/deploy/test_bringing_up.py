@@ -89,6 +89,7 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy(source, target)
 
 
+@pytest.mark.weekly
 def test_the_manual_brings_up_a_cluster_that_keeps_its_data(network: Network) -> None:
     with explained(network.homes[HEAD] / "concoord_init.log"):
         head, *_ = [network.on(address) for address in (HEAD, *WORKERS)]

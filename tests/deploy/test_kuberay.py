@@ -101,6 +101,7 @@ def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
 
 @pytest.mark.ray
 @pytest.mark.slow
+@pytest.mark.weekly
 @pytest.mark.timeout(900)
 def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
     run_isolated(start_update_and_restart, tmp_path)

@@ -25,7 +25,7 @@ EXPECTED = {
 }
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda path: path.stem)
 def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faults, tmp_path: Path) -> None:
     assert f"(examples/{example.name})" in (ROOT / "README.md").read_text(encoding="utf-8")

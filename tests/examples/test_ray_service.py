@@ -138,7 +138,6 @@ class Traffic:
             time.sleep(0.2)
 
 
-@pytest.mark.skipif(not os.environ.get("CONCOORD_TEST_SERVE"), reason="needs all CPUs: set CONCOORD_TEST_SERVE=1")
 @pytest.mark.timeout(1800)
 def test_requests_notice_only_a_sudden_loss(tmp_path: Path) -> None:
     require("weed")

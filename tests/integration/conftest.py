@@ -17,7 +17,7 @@ import concoord_ray as concoord
 from tests.integration.drivers import Drivers
 
 #: A busy machine takes its time to start seven processes.
-INIT_TIMEOUT_S = 90.0
+INIT_TIMEOUT_S = 150.0
 
 MakeEnsemble = Callable[..., concoord.Ensemble]
 

@@ -15,10 +15,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Any
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.integration.waiting import PATIENCE_S
 
-#: A driver needs about two seconds to import Ray and connect, many more on a busy machine.
-PATIENCE_S = 60.0
+ROOT = Path(__file__).resolve().parents[2]
 
 #: Prefixes of Ray's own output in every driver, with or without ``log_to_driver``: that many processes were started,
 #: say.

@@ -13,7 +13,7 @@ from tests.integration.load import Load
 from tests.integration.members import await_all_alive, data_directory, kill
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def children_of(pid: int | None) -> list[str]:

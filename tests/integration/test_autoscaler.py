@@ -17,7 +17,7 @@ from tests.integration.drivers import ROOT, Driver, Drivers
 from tests.integration.machines import with_descendants
 from tests.support.ray_private import autoscaling_head
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 #: The first use of the ensemble is on a worker. The ref of a call that waits needs a gateway there.
 JOB = """

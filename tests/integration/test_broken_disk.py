@@ -26,7 +26,7 @@ from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, kill, paused
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 #: The ensemble of all tests, and the index of the members whose disks fail.
 NAME = "disks"

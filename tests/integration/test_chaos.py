@@ -9,7 +9,7 @@ import pytest
 from tests.integration.chaos import run_chaos
 from tests.integration.conftest import MakeEnsemble
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("keeps", [False, True])

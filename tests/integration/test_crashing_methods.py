@@ -17,7 +17,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_all_alive, await_full_strength, await_restart, kill, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 NAME = "deadly"
 

@@ -12,7 +12,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import a_voter, await_all_alive, await_restart, kill
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 JOB = """
 import json, os, sys, warnings

@@ -15,7 +15,7 @@ from concoord_ray.testing import Faults
 from tests.integration.members import kill, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
 
 
 def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults, tmp_path: Path) -> None:

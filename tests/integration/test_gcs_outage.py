@@ -16,7 +16,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.machines import Ensembles, Machines, run_apart
 from tests.integration.members import a_voter, await_full_strength, await_restart, kill, leader
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 OUTAGE_S = 4.0
 

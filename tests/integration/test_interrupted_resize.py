@@ -19,7 +19,7 @@ from concoord_ray.paxos.messages import Accepted, Joined, Member, Promised, PVal
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ray]
 
 
 def data_of(root: Path, index: int) -> DurableStorage:

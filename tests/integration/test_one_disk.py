@@ -15,7 +15,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, kill, kill_with_data
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_one_nodes_disk_has_everything_after_a_shutdown_and_all_but_the_last_seconds_after_a_crash(

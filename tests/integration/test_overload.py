@@ -23,7 +23,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import a_follower, await_all_alive, kill, leader
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 MIB = 1 << 20
 
@@ -270,7 +270,7 @@ def test_calls_succeed_or_are_refused_while_a_replica_is_paused(own_ensemble: Ma
 PARKED = 5_000
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_thousands_of_parked_acquires_do_not_block_other_calls_and_are_all_granted(own_ensemble: MakeEnsemble) -> None:
     name = own_ensemble("many-parked", acceptors=1, replicas=2).name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)

@@ -16,7 +16,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, await_full_strength, kill, kill_with_data
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
 def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(

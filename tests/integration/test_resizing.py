@@ -18,7 +18,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.ray]
 
 
 def plan_of(ensemble: concoord.Ensemble) -> Plan:

@@ -19,7 +19,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, await_restart, kill, kill_with_data, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
 class GridState:

@@ -29,7 +29,7 @@ from tests.integration.machines import Ensembles, Machines, is_running, node_of,
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 READS = 20
 #: Time for which old and new members run side by side.

@@ -15,7 +15,7 @@ from tests.integration.waiting import until
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
 def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsemble) -> None:

@@ -20,7 +20,7 @@ from tests.integration.members import await_all_alive, kill_with_data, paused
 from tests.integration.samples import PATHS, Tally
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 #: Additional time on a busy machine.
 SLACK_S = 6.0

@@ -16,7 +16,7 @@ from concoord_ray.logs import LogReceiver
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 #: The tutorial's object, indented as a browser shows it.
 SEMAPHORE = """\

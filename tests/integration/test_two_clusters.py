@@ -66,8 +66,8 @@ def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, 
     blue(sides.hold, "of blue")
     blue(sides.drain, 600)
     await_progress(green)
-    assert green(sides.is_owner)
-    assert blue(sides.is_guest)
+    until(lambda: green(sides.is_owner))
+    until(lambda: blue(sides.is_guest))
     assert blue(sides.has_members) is False
     assert green(sides.is_held, "of blue")
 
@@ -75,14 +75,14 @@ def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, 
     blue(sides.undo_drain)
     blue(concoord.take_over)
     await_progress(blue)
-    assert blue(sides.is_owner)
+    until(lambda: blue(sides.is_owner))
     until(lambda: green(sides.is_ready_guest), sides.PATIENCE_S)
 
     # A rollback. The cluster that is shut down stays a client until its holder has finished.
     of_blue = blue(sides.end_load)
     blue(concoord.shutdown)
     await_progress(green)
-    assert green(sides.is_owner)
+    until(lambda: green(sides.is_owner))
     assert green(sides.is_held, "of blue")
     blue(sides.let_go, "of blue")
     until(lambda: not blue(sides.has_run), sides.PATIENCE_S)

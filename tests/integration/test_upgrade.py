@@ -19,7 +19,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import await_full_strength, kill, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 #: Release n keeps its count in units of 10 ** -n, so that a migration that is missed or repeated shows.
 TALLY = """

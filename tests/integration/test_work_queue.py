@@ -27,7 +27,7 @@ ITEMS = 1000
 MAX_ATTEMPTS = 4
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_a_thousand_items_are_each_acknowledged_once_or_dead(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     kills_always, kills_once, fails_always = 100, (350, 600), range(7, ITEMS, 100)

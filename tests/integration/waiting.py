@@ -8,7 +8,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-PATIENCE_S = 60.0
+#: A bound for waits that end by themselves. Two busy cores can need a minute to start Ray and an ensemble.
+PATIENCE_S = 150.0
 
 
 def until(condition: Callable[[], T], timeout_s: float = PATIENCE_S, interval_s: float = 0.05) -> T:

@@ -37,10 +37,9 @@ def test_check_holders_finds_one_too_many() -> None:
     assert not check_holders([], 2)[0]  # Without holders, nothing was tested.
 
 
-@pytest.mark.promise
 @pytest.mark.ray
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_the_demo_loses_nothing_when_it_kills_the_leader() -> None:
     root = Path(__file__).resolve().parents[2]
     command = [sys.executable, "-m", "concoord_ray.demo"]

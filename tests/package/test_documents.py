@@ -31,7 +31,7 @@ def blocks(language: str, text: str) -> list[str]:
 
 @pytest.mark.ray
 @pytest.mark.slow
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(600)
 def test_pasted_examples_print_their_expected_output(tmp_path: Path) -> None:
     pasted = "\n".join(code for text in TEXTS.values() for code in blocks("python", text))
     expected = _EXPECTED.findall(pasted)

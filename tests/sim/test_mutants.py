@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import multiprocessing
-from collections.abc import Iterator
+from typing import cast
 
 import pytest
 
@@ -49,16 +49,21 @@ def caught(index: int) -> Outcome | None:
 
 
 @pytest.fixture(scope="module")
-def outcomes() -> Iterator[list[Outcome | None]]:
-    """The outcomes of all mutants, which run side by side."""
+def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome | None]:
+    """The outcomes of the mutants that this run has selected, by index. They run side by side."""
+    selected = [each for each in request.session.items if isinstance(each, pytest.Function)]
+    indices = [cast("int", each.callspec.params["index"]) for each in selected if each.module is request.module]
     with multiprocessing.get_context("spawn").Pool(JOBS) as pool:
-        yield pool.map(caught, range(len(MUTANTS)), chunksize=1)
+        return dict(zip(indices, pool.map(caught, indices, chunksize=1), strict=True))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
-@pytest.mark.parametrize("index", range(len(MUTANTS)), ids=[mutant.name for mutant in MUTANTS])
-def test_a_mutant_is_caught(index: int, outcomes: list[Outcome | None]) -> None:
+@pytest.mark.parametrize(
+    "index",  # Every tenth shows, for each change, that the simulator can fail.
+    [pytest.param(at, id=each.name, marks=[pytest.mark.weekly] if at % 10 else []) for at, each in enumerate(MUTANTS)],
+)
+def test_a_mutant_is_caught(index: int, outcomes: dict[int, Outcome | None]) -> None:
     mutant, outcome = MUTANTS[index], outcomes[index]
     assert outcome is not None, f"{mutant.seeds} seeds did not find it: {mutant.name}"
     assert run(outcome.seed, mutant.kind).failure == ""

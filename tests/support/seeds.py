@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 
 SEED = int(os.environ.get("CONCOORD_TEST_SEED", "0"))
-#: The time limit of a test that runs many seeds. In CI it gets only the CPU time that all other tests leave.
-PATIENCE_S = 5400
+#: The time limit of a test that runs many seeds.
+PATIENCE_S = 3600
 
 
 def simulator_seeds(count: int) -> range:
