@@ -169,7 +169,7 @@ def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ti
             connection = ProxySession(ticket)
             for key, known in list(_connections.items()):
                 if known.client.boot.name == ticket.boot.name:
-                    connection.client.tracker.succeed(known.client.tracker.last_used)
+                    connection.client.tracker.succeed(known.client.tracker.last_used, known.client.tracker.left_session)
                     if known.client.is_gone:
                         del _connections[key]
             _connections[_key(ticket)] = connection

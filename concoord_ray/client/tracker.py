@@ -77,6 +77,7 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     HandleRef,
+    HasGrants,
     Keep,
     Keeping,
     KeptUntil,
@@ -116,6 +117,10 @@ _LOST = (
     "What the block held was released then, and others may have held it since. To hold the GIL for long, use 'with "
     "concoord.lease(seconds)'."
 )
+_RESTARTED = (
+    "The ensemble was stopped and started again while this process held something. That is released when its lease "
+    "ends, and others may have held it since. This call was not executed. Acquire again what you need."
+)
 _UNCONFIRMED = (
     "The call timed out, and the ensemble did not confirm its cancellation within cancel_timeout_s: it may have been "
     "executed, or may yet be. The cancellation is still retried, and releases any grant. Check the object before a "
@@ -149,10 +154,13 @@ class CallTracker(LeaderClient):
         self.is_gone = False
         #: Whether it is gone because its state goes on in a recovered ensemble.
         self.is_recovered = False
-        #: The id of the ensemble that this process used before a recovery, until a caller has been told of that.
+        #: The id of the ensemble that this process used before a recovery or a restart, until a caller has been told.
         self.former = ""
         #: Whether the next call of a method is the one to tell. It fails with SessionExpired.
         self.must_report_recovery = False
+        #: The session that this process had when its ensemble stopped, until it is known that this held nothing, or a
+        #: caller has been told. Calls of methods wait while the restarted ensemble is being asked about it.
+        self._left_session, self._is_asking = OWN, False
         #: The call that started last. It is None once the leader has answered that call, which shows that the leader
         #: has received all earlier calls too.
         self.newest: PendingCall | None = None
@@ -300,7 +308,7 @@ class CallTracker(LeaderClient):
         session = self._session
         if session is None or session.id is None or (call.session and call.session != session.id):
             return None
-        if self.must_report_recovery and _can_report(call):
+        if (self._is_asking or self.must_report_recovery) and _can_report(call):
             return None
         try:
             call.entry = session.entry(call.command, readonly=call.readonly)
@@ -330,10 +338,22 @@ class CallTracker(LeaderClient):
         """The id of the last ensemble whose state this process has seen; empty if it has seen none."""
         return self.former or (self.participant.boot.ensemble if self._last_session != OWN else "")
 
-    def succeed(self, former: str) -> None:
-        """Have the next call of a method report the recovery, if this ensemble has replaced ``former`` by one."""
-        if is_recovery(former, self.participant.boot.ensemble) and not self.former:
+    @property
+    def left_session(self) -> int:
+        """The session whose grants this process would lose without notice, if its ensemble stopped now; or ``OWN``."""
+        current = self._last_session if self._session is not None or self._must_report_loss else OWN
+        return current if self._left_session == OWN else self._left_session
+
+    def succeed(self, former: str, left_session: int = OWN) -> None:
+        """Have the next call of a method report what this process has lost since it used the ensemble ``former``.
+
+        That is so after a recovery, and after a restart if the ``left_session`` of the earlier client held anything.
+        """
+        ensemble = self.participant.boot.ensemble
+        if is_recovery(former, ensemble) and not self.former:
             self.former, self.must_report_recovery = former, True
+        elif former == ensemble and left_session != OWN and not self.former:
+            self.former, self._left_session, self._is_asking = former, left_session, True
 
     def closed_error(self, *, may_have_run: bool, gives_back: bool = False) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
@@ -372,27 +392,44 @@ class CallTracker(LeaderClient):
             self.open_session()
 
     def _report_recovery(self, call: PendingCall) -> None:
-        """Fail a call with the one SessionExpired of a recovery, once the ensemble has said how much was kept.
+        """Fail a call with the one SessionExpired of a recovery or restart, once the ensemble has said what was kept.
 
         If the caller does not get that error, for example because it has timed out, the next call gets it.
         """
+        boot = self.participant.boot
 
         def tell(question: PendingCall) -> None:
             assert question.ending is not None
             self.must_report_recovery = True
             try:
-                text = _recovery_text(self.participant.boot.name, unpack(question.ending))
+                kept_until_ns = unpack(question.ending)
             except ConcoordError as error:
                 call.fail(error)
                 return
             if call.ending is None:
+                text = _RESTARTED if self.former == boot.ensemble else _recovery_text(boot.name, kept_until_ns)
                 logger.warning("%s", text)  # Nobody may read the call's ObjectRef.
-                self.former, self.must_report_recovery = "", False
+                self.former, self._left_session, self.must_report_recovery = "", OWN, False
                 call.fail(_expiry_for(call, text))
 
         call.state, self.must_report_recovery = DONE, False
         question = PendingCall(KeptUntil(self.former), readonly=True)
         question.on_end = tell
+        self._send(question)
+
+    def _ask_about_left_session(self) -> None:
+        def go_on(question: PendingCall) -> None:
+            assert question.ending is not None
+            try:
+                self.must_report_recovery = unpack(question.ending)
+            except ConcoordError:  # Without an answer, it may have held something.
+                self.must_report_recovery = True
+            if not self.must_report_recovery:
+                self.former, self._left_session = "", OWN
+            self._is_asking, self._retry_at_s = False, 0.0  # The next tick sends the calls that have waited.
+
+        question = PendingCall(HasGrants(self._left_session), readonly=True)
+        question.on_end = go_on
         self._send(question)
 
     def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
@@ -596,6 +633,8 @@ class CallTracker(LeaderClient):
         last, self._last_session = self._last_session, number
         if last != OWN:
             self._send_own(Keep(OWN, Keeping.GOES_ON, last_session=last), number)
+        elif self._is_asking:
+            self._ask_about_left_session()
         self.gateway.watch(number)
         self._send_queued()
 
@@ -620,6 +659,7 @@ class CallTracker(LeaderClient):
     def gone(self, following: str = "") -> None:
         """End all unfinished calls and stop, since the ensemble no longer exists. ``following`` may take its name."""
         self.replaced_by(following)
+        self._left_session = self.left_session
         self._session, self.is_gone = None, True
         self._on_stop()
         self.abandon()

@@ -37,7 +37,7 @@ from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import Command
+from concoord_ray.protocol.commands import OWN, Command
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.ray_private.worker import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
 from concoord_ray.ray_private.worker import worker_id as ray_worker_id
@@ -280,7 +280,8 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
             known.client.close()
         made = Attachment(plan, worker_id, directory, node_id)
         if known is not None:
-            made.client.tracker.succeed(known.client.tracker.last_used)
+            old = known.client.tracker  # If this process has closed it, it has given up its session.
+            made.client.tracker.succeed(old.last_used, old.left_session if is_usable or old.is_gone else OWN)
         made.stopped_here = _stopped_here.pop(name, "")
         made.adopt(ensemble)
         _attachments[name] = made

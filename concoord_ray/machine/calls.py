@@ -267,7 +267,7 @@ class Calls(TableEffects):
         """
         session = self.state.sessions.get(command.session)
         if session is not None and session.last_slot <= command.seen_slot:
-            if not (session.holdings or session.parked or self._holds_frozen(session)):
+            if not (session.parked or self.state.has_grants(session)):
                 self.state.ended_sessions.idle[session.id] = None
             has_died, holds = command.seen_slot == NO_SLOT_AFTER, sum(map(len, session.holdings.values()))
             self.applied.expired.append(Expiry(session.id, session.description, has_died, holds, len(session.parked)))
@@ -443,10 +443,6 @@ class Calls(TableEffects):
     def own_context(self) -> CallContext:
         """Return a context for code that the ensemble runs on its own behalf, such as a timer."""
         return CallContext(self, 0, 0, "", 0)
-
-    def _holds_frozen(self, session: Session) -> bool:
-        frozen = (group.frozen for group in self.state.frozen_with_holders if group.objects)
-        return any(scope.session == session.id for each in frozen if each is not None for scope, _ in each.holdings)
 
     # Timers.
 

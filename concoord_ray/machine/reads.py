@@ -11,6 +11,7 @@ from concoord_ray.protocol.commands import (
     Call,
     Command,
     DescribeObject,
+    HasGrants,
     KeptUntil,
     ListMissingCode,
     ListObjects,
@@ -77,6 +78,11 @@ def _kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
     return value(kept.get(command.ensemble, next(reversed(kept.values()), 0)))
 
 
+def _has_grants(state: ReplicatedState, command: HasGrants) -> Answer:
+    session = state.sessions.get(command.session)
+    return value(command.session not in state.ended_sessions.idle if session is None else state.has_grants(session))
+
+
 def _list_missing_code(state: ReplicatedState, _: ListMissingCode) -> Answer:
     """Leave out a frozen group that has a suspended object: resuming the group would end that quarantine too."""
     cases = state.quarantines.cases
@@ -102,6 +108,7 @@ _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
     ListObjects: _list_objects,
     KeptUntil: _kept_until,
+    HasGrants: _has_grants,
     ListMissingCode: _list_missing_code,
     ListUses: _list_uses,
     ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),

@@ -173,6 +173,12 @@ class ReplicatedState(_PlainState, kw_only=True):
         groups = (*self.frozen_with_holders, *groups)
         self.frozen_with_holders = [each for each in groups if each.codes and each.frozen and each.frozen.holdings]
 
+    def has_grants(self, session: Session) -> bool:
+        """Return whether a session holds anything, also in a frozen group."""
+        frozen = (group.frozen for group in self.frozen_with_holders if group.objects)
+        holders = (scope.session for each in frozen if each is not None for scope, _ in each.holdings)
+        return bool(session.holdings) or session.id in holders
+
     def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
         """Return the state, without its objects, in the form that a snapshot stores.
 

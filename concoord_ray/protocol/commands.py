@@ -482,6 +482,12 @@ class ListMissingCode(_Command, frozen=True, array_like=True, tag=71):
     """Read: return the ids of the objects that are quarantined only for missing code, in one list for each cause."""
 
 
+class HasGrants(_Command, frozen=True, array_like=True, tag=72):
+    """Read: return whether another session holds anything, or may have held anything when it ended."""
+
+    session: int
+
+
 class EndTask(_Command, frozen=True, array_like=True, tag=11):
     """End a Ray task of the entry's own session (Rule R5).
 
@@ -635,6 +641,7 @@ Command = Union[
     Flush,
     KeptUntil,
     ListMissingCode,
+    HasGrants,
     EndTask,
     Resize,
     Construct,

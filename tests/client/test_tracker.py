@@ -29,6 +29,8 @@ from concoord_ray.protocol.commands import (
     CloseSession,
     Command,
     EndTask,
+    HasGrants,
+    KeptUntil,
     Lookup,
     MethodFlag,
     Outcome,
@@ -463,4 +465,28 @@ def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left
     with pytest.raises(SessionExpired, match="kept up to 1970-01-02T00:00:00"):
         told.result()
     process.begin()
+    assert process.commands() == [(1, acquire("1"))]
+
+
+@pytest.mark.parametrize("has_grants", [True, False])
+def test_after_a_restart_only_a_process_that_held_something_gets_an_error(process: Process, has_grants: bool) -> None:
+    old = process.tracker
+    old.gone()
+    process.tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "the same process")
+    process.tracker.succeed(old.last_used, old.left_session)
+    process.tracker.connected(LEADER)
+    process.receive(Leading())
+    process.taken()
+    first = process.begin()
+    process.open(SESSION + 1)
+    for answer in (True, 0) if has_grants else (False,):  # No call of a method goes out before the answers.
+        ((_, question),) = [each for each in process.taken() if isinstance(each[1], Read | Request)]
+        assert isinstance(question, Read)
+        assert decode_command(question.entry.command) in (HasGrants(SESSION), KeptUntil(old.last_used))
+        process.answer(question.entry.seq, answer, SESSION + 1)
+        process.look()
+    if has_grants:
+        with pytest.raises(SessionExpired, match="started again while this process held"):
+            first.result()
+        process.begin()
     assert process.commands() == [(1, acquire("1"))]

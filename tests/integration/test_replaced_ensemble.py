@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import ray
@@ -240,3 +240,25 @@ def test_a_ref_that_is_made_during_a_shutdown_ends_with_our_error(
         concoord.shutdown("replaced")
     with pytest.raises((concoord.SessionExpired, concoord.OutcomeUnknown)):
         ray.get(made.result(), timeout=PATIENCE_S)
+
+
+def test_a_holder_is_told_of_a_restart_and_others_go_on(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    class Caller:
+        def call(self, lock: Any, method: str) -> Any:
+            try:
+                return getattr(lock, method)()
+            except concoord.ConcoordError as error:
+                return type(error).__name__
+
+    def call(caller: Any, method: str) -> Any:
+        return ray.get(caller.call.remote(lock, method), timeout=PATIENCE_S)
+
+    settings: dict[str, Any] = {"archive": tmp_path.as_uri(), "acceptors": 1, "replicas": 1, "session_ttl_s": 3.0}
+    name, actor = own_ensemble("restarted", **settings).name, cast("Any", ray.remote(num_cpus=0)(Caller))
+    lock = concoord.Lock.options(name="lock", ensemble=name).remote()
+    holder, other = actor.remote(), actor.remote()
+    assert (call(other, "locked"), call(holder, "acquire")) == (False, True)
+    concoord.shutdown(name)
+    own_ensemble(name, **settings)
+    assert call(other, "acquire") is True
+    assert (call(holder, "release"), call(holder, "locked")) == ("GrantLost", True)

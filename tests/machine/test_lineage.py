@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Counter
-from concoord_ray.protocol.commands import Entry, KeptUntil, encode_message
+from concoord_ray.objects import Counter, Lock
+from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, HasGrants, KeptUntil, encode_message
 from concoord_ray.protocol.lineage import recovered_id
 from tests.machine.log import Log, result
 
@@ -53,3 +53,14 @@ def test_a_process_that_has_missed_several_losses_learns_of_the_first(log: Log) 
         reply = third.read(Entry(1, -1, (), encode_message(KeptUntil(ensemble))))
         assert reply is not None
         assert result(reply) == kept_until_ns
+
+
+def test_a_process_can_ask_whether_its_earlier_session_held_anything(log: Log) -> None:
+    holder, idle = log.open(), log.open()
+    holder.call(holder.create(Lock), "acquire")
+    for _ in ("while the sessions last", "after they have expired"):
+        for client in (holder, idle):
+            reply = log.machines[0].read(Entry(1, -1, (), encode_message(HasGrants(client.session))))
+            assert reply is not None
+            assert result(reply) is (client is holder)
+            log.decide(Entry(0, 0, (), encode_message(ExpireSession(client.session, NO_SLOT_AFTER))))

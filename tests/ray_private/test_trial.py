@@ -30,7 +30,7 @@ def test_a_newer_ray_is_reported(monkeypatch: pytest.MonkeyPatch, version: str, 
 
 
 def test_only_a_failure_that_lasts_is_a_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    away = ray.exceptions.RpcError("the GCS is away")
+    away = ray.exceptions.GetTimeoutError("the GCS is away")
     trials = {"passing": [away, True], "lasting": itertools.repeat(away), "changed": [TypeError("no"), True]}
     monkeypatch.setattr(trial, "_TRIALS", {Mock(side_effect=outcomes): name for name, outcomes in trials.items()})
     monkeypatch.setattr(trial, "_RETRY_S", 0.0)
