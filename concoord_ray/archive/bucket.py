@@ -214,6 +214,7 @@ class Bucket:
             raise ConfigurationError(
                 f"{self.url} needs the package obstore, on every node: pip install 'concoord_ray[archive]'."
             )
+        import obstore  # noqa: F401, PLC0415  # Unlike the next line, this waits for another thread's import of it.
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
         for timeout_s in timeouts_s or _TIMEOUTS_S:

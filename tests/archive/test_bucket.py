@@ -260,3 +260,26 @@ def test_other_urls_are_refused(url: object) -> None:
 @pytest.mark.parametrize("url", ["s3://team/x", "gs://team", "az://team/x/y", "file:///a"])
 def test_a_final_slash_does_not_matter(url: str) -> None:
     assert checked_url(f"{url}/") == checked_url(url) == url
+
+
+#: Makes a second request while the first is importing ``obstore``, just before that has defined its functions.
+TWO_FIRST_REQUESTS = """
+import builtins, sys
+from concurrent.futures import ThreadPoolExecutor, wait
+from concoord_ray.archive.bucket import Bucket
+
+bucket, real_import, second = Bucket(sys.argv[1]), builtins.__import__, []
+
+def pausing(name, globals=None, locals=None, fromlist=(), level=0):
+    if (name, fromlist) == ("_obstore", ("*",)):
+        second.append(ThreadPoolExecutor().submit(bucket.exists, "b"))
+        wait(second, timeout=0.2)
+    return real_import(name, globals, locals, fromlist, level)
+
+builtins.__import__ = pausing
+assert (bucket.exists("a"), second[0].result()) == (False, False)
+"""
+
+
+def test_a_request_waits_for_another_thread_that_is_importing_obstore(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", TWO_FIRST_REQUESTS, f"file://{tmp_path}"], check=True, timeout=60)
