@@ -52,6 +52,7 @@ from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.logs import ProcessLog
+from concoord_ray.net.handshake import FIRST_PROTOCOL
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.lineage import recovered_id
@@ -151,10 +152,15 @@ def _refusal(lookout: Lookout, look: Look) -> str:
     text = f"{lookout.chain} belongs to an ensemble that runs in another cluster, on {_hosts(look.last)}"
     if look.can_call_owner:
         return f"{text}. Call concoord.shutdown({lookout.name!r}) there first, or give another archive=."
+    if look.last.owner.protocol == FIRST_PROTOCOL:
+        return (
+            f"{text}, with release 0.1.0 of concoord_ray, which this cluster can neither call nor ask to hand over. "
+            f"Run 'concoord drain' for each of those nodes, and then call concoord.init({lookout.name!r}) here again."
+        )
     return (
-        f"{text}, with {look.other_version}. So this cluster cannot call it. It can take over once that one has ended: "
-        f"call concoord.shutdown({lookout.name!r}) there, and then concoord.init({lookout.name!r}) here again. From "
-        f"release 0.2.0 on, an owner also hands over if you call concoord.take_over({lookout.name!r}) here."
+        f"{text}, with {look.other_version}. So this cluster cannot call it. To take over now, call "
+        f"concoord.take_over({lookout.name!r}) here. Or call concoord.shutdown({lookout.name!r}) there, and then "
+        f"concoord.init({lookout.name!r}) here again."
     )
 
 

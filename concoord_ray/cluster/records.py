@@ -38,7 +38,7 @@ from msgspec.structs import force_setattr, replace
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import PROTOCOL_VERSION, OtherVersion
+from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION, OtherVersion
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
@@ -262,7 +262,7 @@ class NameRecord(NamedTuple):
 class _AnyRun(msgspec.Struct):
     """The part of a ``Run`` that every release can read. Release 0.1.0 did not record its protocol."""
 
-    protocol: int = 1
+    protocol: int = FIRST_PROTOCOL
 
 
 _NO_RUN = msgspec.msgpack.encode(None)
@@ -277,7 +277,7 @@ def find_record(name: str) -> NameRecord:
     number, value = _last_value(name)
     found = msgspec.msgpack.decode(value, type=_AnyRun | None)
     if found is not None and found.protocol != PROTOCOL_VERSION:
-        release = "release 0.1.0" if found.protocol == 1 else f"a release with protocol version {found.protocol}"
+        release = "release 0.1.0" if found.protocol == FIRST_PROTOCOL else "another release"
         raise OtherVersion(
             f"The ensemble {name!r} was started by {release} of concoord_ray, so this release can neither call nor "
             f"stop it. Nothing was changed. Use that release here too. To update, call concoord.shutdown({name!r}) "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import secrets
 from pathlib import Path
 from typing import Any
@@ -103,17 +104,22 @@ def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(
-    ("other", "text"), [({"protocol": PROTOCOL_VERSION + 1}, "protocol version"), ({"python": "2.7"}, "Python 2.7")]
+    ("other", "text"),
+    [
+        ({"protocol": PROTOCOL_VERSION + 1}, "with protocol version.*concoord.take_over"),
+        ({"python": "2.7"}, "with Python 2.7.*concoord.take_over"),
+        ({"protocol": 1}, "with release 0.1.0.*'concoord drain'"),
+    ],
 )
 def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
     config: Config, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, other: Any, text: str
 ) -> None:
     written_by(config, replace(OTHER_OWNER, **other))
     monkeypatch.setattr(ownership, "members_answer", lambda *_: True)
-    with pytest.raises(concoord.ConfigurationError, match=f"with {text}.*concoord.take_over"):
+    with pytest.raises(concoord.ConfigurationError, match=text):
         concoord.init(archive=config.archive)
     assert work(guest_with(config)) is None
-    assert f"with {text}" in caplog.text
+    assert re.search(text, caplog.text)
 
 
 def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
