@@ -49,6 +49,7 @@ nav:
       - docs/shared-cluster.md
       - docs/keeping-state.md
       - docs/undo.md
+      - docs/upgrading.md
       - docs/placement.md
       - deploy/README.md
       - deploy/kuberay/README.md
