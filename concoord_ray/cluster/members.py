@@ -484,6 +484,8 @@ def drain(node_id: str, timeout_s: float) -> None:
     Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
     """
     until_s = time.monotonic() + timeout_s
+    for name in records.plan_names():  # If another release runs one, this raises before the node is marked.
+        records.find_record(name)
     for gone in records.drained_nodes() - actors.alive_nodes().keys():
         records.mark_drained(gone, is_drained=False)
     records.mark_drained(node_id, is_drained=True, patience_s=timeout_s)

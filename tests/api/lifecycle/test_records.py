@@ -11,7 +11,7 @@ import pytest
 
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
-from concoord_ray.cluster import records
+from concoord_ray.cluster import members, records
 from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
@@ -30,6 +30,10 @@ def plan_of(ensemble: str = "e" * 32) -> Plan:
 def begun(plan: Plan) -> Plan:
     assert records.propose(Run(plan), records.find_record(plan.name))
     return plan
+
+
+def drain_a_node(_name: str) -> None:
+    members.drain("n", 1.0)
 
 
 def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
@@ -54,7 +58,9 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     assert len(cluster.store.records) == 1  # It says that nobody holds the name.
 
 
-@pytest.mark.parametrize("use", [init, shutdown, status, recover, attachment_to], ids=lambda use: use.__name__)
+@pytest.mark.parametrize(
+    "use", [init, shutdown, status, recover, attachment_to, drain_a_node], ids=lambda use: use.__name__
+)
 def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster, use: Callable[[str], object]) -> None:
     """Its record says nothing of its standing, so a shutdown would not wait for its archive."""
     plan = {"name": "old", "ensemble": "e" * 32, "secret": b"s" * 32, "config": {"archive": "file:///a"}, "run_id": "1"}
