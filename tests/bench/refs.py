@@ -15,10 +15,12 @@ from tests.bench.measure import Row, Samples, latencies, rows
 
 _CONTENDERS = 6
 _TASKS = 200
-#: The aim is 7, which allows 65 ms of CPU time where a first call was measured at 150. Importing some 80 modules takes
-#: 85 of those, and none of them more than 8. A new Ray worker is 1,600 allocations away from its first full garbage
-#: collection, which takes 30 whatever is imported. Finding the registry and the gateway, and connecting, take 35.
-_FIRST_CALL_TARGET = 15.0
+#: Missed, at 8: of 125 ms of CPU time, 90 go into importing 96 modules, none of which takes more than 8. Finding the
+#: registry and the gateway, and connecting, take 35.
+_FIRST_CALL_TARGET = 7.0
+#: Missed, at 1.65, where a turn of all six takes longer than the 20 ms that ``.remote()`` waits: then 97% of the grants
+#: also pay for the gateway, and the callers need twice the CPU time that they need with the actor.
+_CONTENDED_TARGET = 1.1
 
 
 def _bare_actor() -> Any:
@@ -83,7 +85,8 @@ def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
         by_refs: partial(contend, _by_refs, semaphore),
         directly: partial(contend, _directly, semaphore),
     }
-    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, {by_refs: 1.1, directly: 0.6})
+    targets = {by_refs: _CONTENDED_TARGET, directly: 0.6}
+    found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, targets)
     base, by_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
     ways = {base: partial(run_tasks, bare), by_refs: partial(run_tasks, semaphore)}
     return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.1})

@@ -21,9 +21,9 @@ _ROUNDS, _ROUND_S = 4, 2.5
 #: Ray's tracing has a span for the sending of a call, and one for its execution.
 _SPANS_OF_A_CALL = 2
 
-#: The aim is 1.5; 1.6 was measured. The leader's heartbeats and pings, ten a second, are half of what members need
+#: Missed, at 1.6 to 1.7. The leader's heartbeats and pings, ten a second, are half of what members need
 #: beyond an empty actor. Fewer of them would leave less margin before a busy leader is suspected.
-_CPU_TARGET = 1.7
+_CPU_TARGET = 1.5
 
 
 def _cpu_s(pids: Iterable[int]) -> float:
