@@ -63,7 +63,7 @@ def run_isolated(scenario: Callable[[], None], directory: Path, *, needs: str = 
     }
     command = [*_UNSHARE, "sh", "-ec", script, "sh", str(directory), sys.executable]
     code = subprocess.call(
-        command, cwd=ROOT, env=variables, stdin=subprocess.DEVNULL, start_new_session=True, timeout=800
+        command, cwd=ROOT, env=variables, stdin=subprocess.DEVNULL, start_new_session=True, timeout=1700
     )
     assert code == 0, f"see the captured output, and the logs in {directory}"
 

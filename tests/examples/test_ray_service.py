@@ -149,6 +149,8 @@ def lose_roll_back_and_update() -> None:
     (OWN / "s3").mkdir()
     s3, traffic, started_s = S3Server(OWN / "s3", FIRST), Traffic(), time.monotonic()
     os.environ.update(s3.environment, RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S="1", CONCOORD_ARCHIVE_TAKEOVER_S="10")
+    # Serve kills a proxy that needs 15 s to start, as it does beside two other clusters on two cores.
+    os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")
 
     def tell(text: str) -> None:
         print(f"{time.monotonic() - started_s:5.0f} s: {text}", file=sys.stderr)  # noqa: T201
