@@ -24,11 +24,11 @@ LOOPBACK := RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo client server test test-all lint bench sim docs dist examples versions constraints clean
+.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples versions constraints clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
-	@echo "make setup | test-all | lint | bench | sim | docs | dist | examples | versions | constraints | clean"
+	@echo "make setup | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | versions | constraints | clean"
 
 setup: $(DEV)
 
@@ -66,6 +66,16 @@ lint: $(DEV)
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+coverage: $(DEV)
+	$(PINNED) $(PIP) --editable '.[mutants]'
+	$(BIN)/coverage erase
+	$(LOOPBACK) $(BIN)/coverage run -m pytest -p tests.support.executor_coverage -m "not (ray or slow)" $(ARGS); \
+	  status=$$?; $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
+
+mutants: $(DEV)
+	$(PINNED) $(PIP) --editable '.[mutants]'
+	$(LOOPBACK) $(BIN)/python -m tests.mutation $(ARGS)
 
 bench: $(DEV)
 	$(PINNED) $(PIP) --editable '.[bench]'

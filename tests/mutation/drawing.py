@@ -1,0 +1,94 @@
+"""A random sample of all the mutants that there are of the functions in the pure folders."""
+
+from __future__ import annotations
+
+import difflib
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import parso
+from cosmic_ray.ast import ast_nodes, get_ast_from_path
+from cosmic_ray.mutating import mutate_code
+from cosmic_ray.plugins import get_operator
+
+FOLDERS = ("paxos", "serving", "machine", "store", "objects", "archive")
+
+# Cosmic Ray would also turn each ``+`` into ten more operators. Most of those fail at once, and flatter the tests.
+_COMPARISONS = ("Eq_NotEq", "NotEq_Eq", "Lt_LtE", "LtE_Lt", "Gt_GtE", "GtE_Gt", "Is_IsNot", "IsNot_Is")
+_ARITHMETIC = ("Add_Sub", "Sub_Add", "Mul_Div", "Div_Mul", "FloorDiv_Mul", "Mod_FloorDiv", "BitOr_BitAnd")
+_OPERATORS = (
+    *(f"ReplaceComparisonOperator_{name}" for name in _COMPARISONS),
+    *(f"ReplaceBinaryOperator_{name}" for name in _ARITHMETIC),
+    *("AddNot", "ReplaceUnaryOperator_Delete_Not", "ReplaceAndWithOr", "ReplaceOrWithAnd"),
+    *("ReplaceTrueWithFalse", "ReplaceFalseWithTrue", "NumberReplacer"),
+    *("ReplaceBreakWithContinue", "ReplaceContinueWithBreak", "ZeroIterationForLoop", "ExceptionReplacer"),
+)
+
+
+class ForgetStatement:
+    """The operator that Cosmic Ray lacks: leave out a call, a ``del``, a ``raise`` or a change of state."""
+
+    def mutation_positions(self, node: Any) -> Iterator[tuple[Any, Any]]:
+        if node.parent is None or node.parent.type != "simple_stmt":
+            return
+        if node.type == "expr_stmt":  # Without its first assignment, a local variable would only raise a NameError.
+            target, sign = node.children[:2]
+            if target.type == "atom_expr" or (sign.type == "operator" and sign.value != "="):
+                yield node.start_pos, node.end_pos
+        elif node.type in ("atom_expr", "del_stmt", "raise_stmt"):
+            yield node.start_pos, node.end_pos
+
+    def mutate(self, node: Any, index: int) -> Any:
+        return parso.parse(node.get_first_leaf().prefix + "pass")
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant:
+    path: Path
+    line: int
+    #: The line where the statement begins. Python may report that line alone as executed.
+    first_line: int
+    operator: Any
+    #: Which of the operator's places in the file it is.
+    occurrence: int
+
+    def apply(self, source: str) -> str:
+        return str(mutate_code(source, self.operator, self.occurrence))
+
+
+def draw(count: int, seed: int) -> list[Mutant]:
+    """Draw from the package in the current directory. A larger sample begins with the smaller one."""
+    operators = [ForgetStatement(), *(get_operator(f"core/{name}")() for name in _OPERATORS)]
+    paths = [path for folder in FOLDERS for path in sorted(Path("concoord_ray", folder).glob("*.py"))]
+    mutants = [mutant for path in paths for mutant in _mutants_of(path, operators)]
+    random.Random(seed).shuffle(mutants)
+    return mutants[:count]
+
+
+def difference(source: str, mutated: str) -> str:
+    lines = difflib.unified_diff(source.splitlines(), mutated.splitlines(), n=0, lineterm="")
+    return "\n".join(f"    {line[0]} {line[1:].strip()}" for line in list(lines)[3:])
+
+
+def _mutants_of(path: Path, operators: list[Any]) -> Iterator[Mutant]:
+    nodes = list(ast_nodes(get_ast_from_path(path)))
+    for operator in operators:
+        places = ((node, start) for node in nodes for start, _ in operator.mutation_positions(node))
+        for occurrence, (node, (line, _)) in enumerate(places):
+            if _is_executed_by_a_function(node):
+                statement = node.search_ancestor("simple_stmt")
+                yield Mutant(path, line, statement.start_pos[0] if statement else line, operator, occurrence)
+
+
+def _is_executed_by_a_function(node: Any) -> bool:
+    """Return whether a node is in the body of a function, and not in an annotation."""
+    while (parent := node.parent) is not None:
+        if parent.type == "annassign" and node is parent.children[1]:
+            return False
+        if parent.type == "funcdef":
+            return node is parent.children[-1]
+        node = parent
+    return False
