@@ -145,6 +145,8 @@ def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> Worl
     place = own.place
     assert place is not None
     check(place.standing not in SERVING or own.is_over, "S4: members are removed before their state is safe")
+    if step.source is Source.DISKS:
+        check(own.disks and last and last.kind is not LinkKind.RELEASE, "S3: the disks lack the archive's calls")
     name, old = f"{place.cluster}{own.n_runs}", own.disks if step.source is Source.DISKS else place.run
     secret = {Secret.NEW: name, Secret.KEPT: old and old.secret_id, Secret.ASKED: last and last.owner.secret_id}
     ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name

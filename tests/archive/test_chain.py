@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain, key_of
+from concoord_ray.archive.chain import Chain, key_of, time_text
+from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
 from concoord_ray.archive.moments import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
@@ -65,6 +66,20 @@ def test_a_restore_reads_only_the_links_after_the_snapshot(chain: Chain) -> None
     chain.bucket.delete([key_of(19)])
     saved = chain.state(chain.read(25))
     assert (saved.first_slot, saved.next_slot) == (18, 24)
+
+
+def test_a_restore_reports_each_link_and_the_snapshot_as_progress(chain: Chain) -> None:
+    told: list[tuple[int, int]] = []
+    chain.state(chain.read(22), lambda _, done, total: told.append((done, total)))
+    assert told == [(1, 4), (2, 4), (3, 4), (4, 4)]
+
+
+def test_a_listing_has_the_times_that_can_be_restored_and_those_of_all_snapshots(chain: Chain, tmp_path: Path) -> None:
+    (contents,) = list_archives(f"file://{tmp_path}")
+    assert (contents.earliest, contents.latest) == (time_text(SECOND), time_text(30 * SECOND))
+    assert (contents.next_slot, contents.is_released, contents.gaps, contents.faults) == (29, False, (), ())
+    listed = [(each.slot, each.time) for each in contents.snapshots]
+    assert listed == [(number - 2, time_text(number * SECOND)) for number in (10, 20, 30)]
 
 
 @pytest.mark.parametrize(("second", "slots"), [(1, 0), (1.6, 1), (9.4, 8), (9.6, 9), (20, 19), (99, 29)])

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from concoord_ray.archive import moments
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.link import LinkKind, RunInfo, encode_link
@@ -93,6 +94,7 @@ class Story:
 @pytest.fixture(params=["this release", "0.1.0"])
 def story(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
     monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
+    monkeypatch.setattr(moments, "AT_ONCE", 1)  # So that a few links of 0.1.0 are read in several parts.
     return Story(Chain(f"file://{tmp_path}", "default"), monkeypatch, is_old=request.param == "0.1.0")
 
 

@@ -12,6 +12,7 @@ import pytest
 from concoord_ray.archive import standing
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, Successor
 from concoord_ray.archive.standing import (
+    ClaimAfter,
     End,
     Place,
     Reason,
@@ -97,6 +98,15 @@ def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
 def test_a_drained_cluster_refuses_a_recovery_before_it_stops_anything() -> None:
     seen: Any = SimpleNamespace(is_drained=True)
     assert next_step(Place("blue", Wish.RECOVER), seen) == Wait(Reason.VACANCY)
+
+
+@pytest.mark.parametrize(("writer", "step"), [("deposed", ClaimAfter(2)), ("another", End()), (None, End())])
+def test_a_recovery_claims_after_a_late_link_only_if_the_deposed_run_has_written_it(
+    writer: str | None, step: Any
+) -> None:
+    last = writer and ChainLink(2, LinkKind.LOG, RunInfo(writer, "id", 0, "id", 1, "3"), 0, 0, 0)
+    seen: Any = SimpleNamespace(last=last, is_drained=False)
+    assert next_step(Place("blue", Wish.RECOVER, Standing.CLAIMING, after_link=1, deposed="deposed"), seen) == step
 
 
 def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:

@@ -13,8 +13,10 @@ from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, Map, WorkQueue
 from concoord_ray.pickling.values import MissingCode
-from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construct, Delete, EndTask
+from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construct, Delete, EndTask, FaultKind, Verdict
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.snapshots import split_header
+from concoord_ray.store import group_data
 from concoord_ray.store.table import refuse
 from tests.machine.log import Handle, calling, creation, refused, result
 from tests.machine.restored import RestoredLog
@@ -143,6 +145,19 @@ def test_an_upgrade_thaws(load: Load, source: str, total: int) -> None:
     assert len(client.send(calling(account, "release"))) == 1
 
 
+def test_an_upgrade_has_the_bytecode_for_a_lambda_that_another_python_has_stored(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = FreezingLog()
+    client = log.open()
+    account = client.create(load(FIRST).Account)
+    with monkeypatch.context() as patch:
+        patch.setattr(group_data, "PYTHON", (3, 9))
+        log.freeze(account)
+    client.upgrade(account, load(SECOND).Account)
+    assert client.call(account, "steps") == (100,) * 5
+
+
 BAD = """
 import threading
 class Bad:
@@ -194,6 +209,17 @@ def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(load: Load) ->
     second.restore(first.save().data)
     assert "ZeroDivisionError" in second.state.unreadable[bad]
     assert second.objects.instance("here", counter).getvalue() == 4
+
+
+def test_a_snapshot_omits_a_blamed_group_only_if_it_would_have_to_run_its_code() -> None:
+    log = FreezingLog()
+    client = log.open()
+    blamed, _, deleted = (client.create(Counter) for _ in range(3))
+    client.ask(Delete(deleted))
+    log.freeze(blamed)
+    verdicts = [Verdict((each,), "__getstate__", "hung", kind=FaultKind.PICKLING) for each in (blamed, deleted)]
+    gaps = [split_header(machine.save(omit=verdicts).data)[0].gaps for machine in log.machines]
+    assert gaps == [(str(verdicts[0]),), ()]
 
 
 def test_a_group_that_cannot_be_unpickled_for_a_while_is_saved_whole(load: Load, tmp_path: Path) -> None:

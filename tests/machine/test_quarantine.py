@@ -290,15 +290,16 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
+@pytest.mark.parametrize("method", ["pay", "misspelt"], ids=["in one group", "in their own groups"])
 @pytest.mark.parametrize("resumed", range(4))
 def test_objects_that_kept_calls_have_joined_resume_together_as_if_nothing_had_failed(
-    log: JudgedLog, client: Client, resumed: int
+    log: JudgedLog, client: Client, resumed: int, method: str
 ) -> None:
     *chain, apart = (client.create(Worker) for _ in range(5))
     slot = len(log.batches)
     client.call(chain[0], "add", 5)
     for payer, payee in itertools.pairwise(chain):
-        client.call(payer, "pay", Handle(payee))
+        client.ask(calling(payer, method, Handle(payee)))
         client.call(apart, "add")
     totals = [client.call(each, "add", 0) for each in (*chain, apart)]
     log.replay_with_fault(chain[0], slot)

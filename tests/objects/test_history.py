@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from concoord_ray import CallTimeout, Change, HistoryLost
 from concoord_ray.objects import AtomicLong, AtomicReference, Map, history
-from tests.machine.log import calling
+from concoord_ray.runtime.methods import readonly
+from tests.machine.log import calling, error
 from tests.objects.calls import RestoredStory, Story
 from tests.support.local import local_ensemble
 
@@ -162,3 +163,26 @@ def test_a_watch_raises_call_timeout_without_a_leader_too_and_goes_on(monkeypatc
         here.lead()
         values.set("a", 1)
         assert next(watch).key == "a"
+
+
+class Peeking(Map[str, int]):
+    @readonly
+    def peek(self) -> Any:
+        return self.version()
+
+
+def test_a_read_cannot_begin_a_history() -> None:
+    """It would begin on one replica alone."""
+    story = Story(Peeking)
+    assert isinstance(error(story.session("reader").read(story.object_id, "peek")), TypeError)
+
+
+@pytest.mark.parametrize("lacking_bytes", [0, 1])
+def test_a_write_counts_as_its_arguments_and_its_changes(monkeypatch: pytest.MonkeyPatch, lacking_bytes: int) -> None:
+    write_bytes = len(calling(1, "set", "key", 1).args) + history._CHANGE_BYTES
+    monkeypatch.setattr(history, "_MAX_BYTES", 2 * write_bytes - lacking_bytes)
+    story = Story(Map)
+    story.call("reader", "version")
+    for value in (1, 2):
+        story.call("writer", "set", "key", value)
+    assert (story.does("reader", "changes", 0) == {"reader": HistoryLost}) is bool(lacking_bytes)

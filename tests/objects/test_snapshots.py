@@ -6,9 +6,11 @@ and end of a session must be the same.
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import random
 from collections.abc import Callable
+from itertools import product
 from typing import Any, NamedTuple
 
 import pytest
@@ -35,7 +37,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.results import Applied
-from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, entered
 from concoord_ray.store.sessions import Answer
 from tests.machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 from tests.runtime.test_guards import Buffer, Feeder
@@ -353,6 +355,25 @@ def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -
         executor.apply(slot, batch)
     assert not executor.state.sessions
     assert {tuple(callers_in(instance)) for _, instance in executor.objects.instances()} == {()}
+
+
+@pytest.mark.parametrize("name", [name for name in FAMILIES if name not in ("guards", "counter")])
+def test_no_method_changes_a_primitive_in_a_read(name: str) -> None:
+    """A user's ``@readonly`` method may call any of them, and runs on one replica alone."""
+    log, executor = RandomLog(FAMILIES[name], f"{name}/reads"), StateMachine("here")
+    effects = ReadOnlyEffects(executor.calls, is_in_log=False)
+    for slot, batch in enumerate(log.batches[:50]):
+        executor.apply(slot, batch)
+        if slot % 7 != 1:
+            continue
+        before = bytes(executor.snapshot())
+        for session, use in product(executor.state.sessions, FAMILIES[name].uses):
+            method, arguments = getattr(executor.objects[use.object_id].instance, use.method), use.draw(log.rng)
+            if "others" in arguments:
+                arguments["others"] = [executor.objects[log.rng.randint(1, 3)].instance]
+            with entered(CallContext(effects, session, -1, "main", use.object_id)), contextlib.suppress(Exception):
+                method(**arguments)
+        assert bytes(executor.snapshot()) == before, slot
 
 
 def test_every_primitive_is_in_a_family() -> None:

@@ -175,6 +175,15 @@ def test_a_map_refuses_a_time_to_live_that_is_not_positive(ttl: float) -> None:
     assert story.read("size") == 0
 
 
+@pytest.mark.parametrize("removal", [("clear",), ("pop", "a"), ("set", "a", 2)], ids=lambda removal: removal[0])
+def test_a_time_to_live_ends_with_its_item(removal: tuple[Any, ...]) -> None:
+    story = Story(Map, {"a": 1}, ttl=10)
+    story.call("x", *removal)
+    story.passes(11)
+    assert story.log.applied.next_deadline_ns is None
+    assert story.read("size") == (removal[0] == "set")
+
+
 def test_a_map_entry_that_is_written_often_takes_no_more_memory() -> None:
     story = Story(Map)
     for n in range(100):

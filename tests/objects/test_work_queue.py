@@ -172,6 +172,16 @@ def test_a_cancelled_put_removes_the_items_that_were_not_delivered() -> None:
     assert drain(story) == [("a", 2), ("b", 2)]
 
 
+@pytest.mark.parametrize("edition", [FIRST_EDITION, EDITION])
+def test_a_cancelled_put_leaves_the_items_of_the_puts_around_it(monkeypatch: pytest.MonkeyPatch, edition: int) -> None:
+    monkeypatch.setattr("tests.machine.log.EDITION", edition)  # In the first, the ids of all items are consecutive.
+    story = Story(WorkQueue)
+    for who in ("before", "cancelled", "after"):
+        story.does(who, "put_many", [who] * 2)
+    story.cancel("cancelled")
+    assert [item for item, _ in drain(story)] == ["before", "before", "after", "after"]
+
+
 def test_receive_waits_after_shutdown_until_all_work_is_finished() -> None:
     story = Story(WorkQueue, maxsize=1)
     story.call("p", "put", "a")

@@ -7,6 +7,7 @@ import random
 
 from msgspec.structs import replace
 
+from concoord_ray.paxos.log import Learner, Truncation
 from concoord_ray.paxos.messages import P2a, Pong, Progress, following_view
 from concoord_ray.paxos.replica import Replica
 from tests.paxos.pieces import CONFIG, NOOP, acceptor, promise, replica, sent, view
@@ -146,3 +147,14 @@ def test_no_replica_is_left_out_if_the_leader_would_be_alone() -> None:
     one = leading()
     lead(one, 0.0, 12 * PATIENCE, answering=(1, 2))
     assert replicas_proposed(one) == []
+
+
+def test_a_replica_is_stalled_after_ten_election_timeouts_behind_without_progress() -> None:
+    truncation, learner = Truncation(0, CONFIG), Learner()
+    truncation.applied_slot, stalled = 10, []
+    heartbeats = round(10 * CONFIG.election_timeout_s / CONFIG.heartbeat_interval_s)
+    for applied_slot in [5] * (heartbeats + 2) + [6]:
+        truncation.progressed(replica(1), Progress(0, applied_slot, 0), 0.0)
+        truncation.decide(view(), learner)
+        stalled.append(truncation.is_stalled(1))
+    assert stalled == [False] * (heartbeats + 1) + [True, False]

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.election import Candidacy
+from concoord_ray.paxos.leader import LATE_S
 from concoord_ray.paxos.messages import (
     BOTTOM,
     Ballot,
@@ -57,6 +58,11 @@ def leader(now_s: float = 0.0, config: Config = CONFIG) -> Replica:
 def sent_decisions(one: Replica) -> list[tuple[tuple[Member, ...], Message]]:
     """Return the decisions that were sent since the last call."""
     return [(send.to, send.message) for send in one.outputs.take().send if isinstance(send.message, Decisions)]
+
+
+def pinged(one: Replica) -> list[Member]:
+    """Return the acceptors that were pinged since the last call."""
+    return [to for to, message in sent(one.outputs) if isinstance(message, Ping)]
 
 
 def decide(one: Replica, value: bytes, now_s: float = 0.0) -> int:
@@ -169,6 +175,14 @@ def test_a_leader_follows_a_higher_ballot_only(heard: Ballot, follows: bool) -> 
     assert (one.election.leader == source) is follows
 
 
+def test_a_follower_follows_the_sender_of_the_highest_ballot_that_it_has_heard() -> None:
+    one, followed = follower(), []
+    for number, index in ((1, 1), (2, 2), (1, 1), (2, 2), (3, 1)):
+        one.receive(replica(index), Heartbeat(0, ballot(number, index), 0, 0), 0.0)
+        followed.append(one.election.leader)
+    assert followed == [replica(index) for index in (1, 2, 2, 2, 1)]
+
+
 @pytest.mark.parametrize(
     "message", [P1b(0, ballot(0), ballot(5, 1), 0, (), None, 0), P2b(0, ballot(0), ballot(5, 1), 0)]
 )
@@ -266,6 +280,20 @@ def test_decisions_around_a_known_slot_are_sent_with_the_right_slots() -> None:
     ]
 
 
+def test_a_leader_that_steps_down_leaves_its_untold_decisions_to_the_next_leader() -> None:
+    one = leader()
+    decide(one, b"a")
+    one.abdicate(0.0)
+    one.tick(10.0)
+    pong_from(one, 0, 1, now_s=10.0)
+    one.tick(10.0 + CONFIG.heartbeat_interval_s)
+    for index in (0, 1):
+        one.receive(acceptor(index), promise(one.leader.ballot, from_slot=1), 10.2)
+    one.tick(10.2)
+    assert one.is_leader
+    assert sent_decisions(one) == []
+
+
 def test_the_next_page_of_decisions_is_requested_at_once() -> None:
     """One page per election timeout would be too slow."""
     one = follower()
@@ -350,6 +378,22 @@ def test_a_round_that_began_before_the_read_does_not_confirm_it() -> None:
     for index in range(3):
         one.receive(acceptor(index), Pong(0, one.leader.ballot, before, 0), 0.0)
     assert one.confirmed_nonce < before < nonce
+
+
+def test_reads_ask_only_the_quickest_majority_until_an_answer_is_late() -> None:
+    one = leader()
+    nonce = one.confirm(0.0)
+    for index in (2, 0):
+        one.receive(acceptor(index), Pong(0, one.leader.ballot, nonce, 0), 0.0)
+    sent(one.outputs)
+    one.confirm(0.0)
+    assert pinged(one) == [acceptor(0), acceptor(2)]
+    one.tick(0.99 * LATE_S)
+    assert pinged(one) == []
+    one.tick(LATE_S)
+    assert pinged(one) == [acceptor(1)]
+    one.confirm(CONFIG.heartbeat_interval_s)
+    assert len(pinged(one)) == 3, "once in a heartbeat interval all are asked, since another may be quicker now"
 
 
 def test_a_pong_with_a_higher_promise_ends_the_leadership() -> None:

@@ -68,6 +68,16 @@ def test_nothing_is_proposed_above_a_stop_sign() -> None:
     assert not leader.may_propose
 
 
+def test_a_stop_sign_that_waited_for_an_earlier_slot_begins_the_next_view() -> None:
+    one, following = leading(), view(epoch=1, first_slot=2)
+    for value in (b"a", stop_sign(following)):
+        one.leader.propose(value, 0.0)
+    accept(one, 1)
+    assert one.view == view()
+    accept(one, 0)
+    assert one.view == following
+
+
 def test_nothing_is_proposed_above_a_decided_stop_sign() -> None:
     leader = scouting(ballot(1))
     known = {1: stop_sign(view(epoch=1, first_slot=2))}

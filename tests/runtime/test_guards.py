@@ -501,3 +501,11 @@ def test_guarded_methods_are_flagged_as_parking_and_cannot_be_readonly() -> None
         when(lambda self: True)(Buffer.count)
     with pytest.raises(TypeError, match="function of the object"):
         when(True)  # type: ignore[arg-type]
+
+
+def test_a_call_of_a_missing_object_leaves_the_calls_that_wait_for_guards_alone() -> None:
+    client = Log().open()
+    buffer = client.create(Buffer)
+    waiting = client.park(buffer, "take")
+    assert [refused(each) for each in client.send(calling(buffer + 1, "put", "a"))] == ["NoSuchObject"]
+    assert [each.seq for each in client.send(calling(buffer, "put", "a"))] == [client.seq, waiting]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import pickle
 import random
+import re
 from collections.abc import Hashable
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -135,12 +136,13 @@ def test_the_order_of_checkpoints_does_not_matter() -> None:
         assert "replies of Ledger.note, Ledger.pay in" in text
 
 
-def test_long_lists_in_the_report_are_cut() -> None:
+@pytest.mark.parametrize(("count", "more"), [(8, []), (9, ["1"]), (100, ["92"])])
+def test_long_lists_in_the_report_are_cut(count: int, more: list[str]) -> None:
     def of(state: bytes) -> DigestReport:
-        return DigestReport(20, 10, tuple(ObjectDigest(n, "Ledger", state) for n in range(100)), (), b"")
+        return DigestReport(20, 10, tuple(ObjectDigest(n, "Ledger", state) for n in range(count)), (), b"")
 
     _, text = found({"a": of(b"a"), "b": of(b"b"), "c": of(b"a")})
-    assert "and 92 more" in text
+    assert re.findall(r"and (\S+) more", text) == more
     assert len(text) < 1000
 
 

@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import decode_batch, encode_message
+from concoord_ray.protocol.commands import Entry, FaultKind, Verdict, decode_batch, encode_message
 from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.results import Reinstall
 from concoord_ray.runtime.context import current, now
@@ -48,6 +48,18 @@ def test_commands_that_arrive_together_share_a_slot() -> None:
     assert cluster.leader.executor.next_slot == before + 1
 
 
+def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_flight() -> None:
+    cluster = Cluster()
+    client, service = cluster.client(), cluster.leader.service
+    command, at_once = encode_message(calling(client.create(Counter), "increment")), []
+    for seq in (100, 101):
+        submit_by_hand(cluster, client, command, [seq])
+        at_once.append(service.flushes_at_once())
+        service.flush(cluster.now_s, 0)
+        assert not service.flushes_at_once()
+    assert at_once == [True, False]
+
+
 def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_module, "_MAX_BATCH_COMMANDS", 3)
     monkeypatch.setattr(service_module, "_MAX_BATCH_BYTES", 400)
@@ -83,6 +95,15 @@ def test_a_command_too_large_for_the_log_is_refused_before_it_is_proposed() -> N
     assert isinstance(reply, Reply)
     assert refused(reply) == "FrameTooLarge"
     assert client.call(register, "append", "small") == 1
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_the_largest_command_has_max_payload_bytes(excess: int) -> None:
+    cluster = Cluster(Config(max_frame_bytes=64 << 10))
+    client, service = cluster.client(), cluster.leader.service
+    size_bytes = cluster.config.max_payload_bytes - service_module.size_of(entry_of(client, 77)) + excess
+    service.receive_client(client.me, Request(entry_of(client, 77, bytes(size_bytes))), cluster.now_s)
+    assert len(service.to_clients) == excess
 
 
 def test_a_result_too_large_for_a_frame_is_refused() -> None:
@@ -173,6 +194,17 @@ def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) ->
     assert leader.service.replica.leader.slots_in_flight == 1
     cluster.settle()
     assert len(client.read(register, "get")) == 4
+
+
+@pytest.mark.parametrize("room_bytes", [0, 1])
+def test_the_window_is_closed_while_the_undecided_slots_fill_it(
+    monkeypatch: pytest.MonkeyPatch, room_bytes: int
+) -> None:
+    monkeypatch.setattr(service_module, "_MAX_BYTES_IN_FLIGHT", 1_000)
+    backlog = service_module.Backlog(Config())
+    backlog.take(Entry(1, 1, (), b""), service_module._MAX_BYTES_IN_FLIGHT - room_bytes)
+    backlog.next_batch(7)
+    assert (backlog.has_window(7), backlog.has_window(8)) == (bool(room_bytes), True)
 
 
 def test_unconfirmed_reads_are_limited() -> None:
@@ -478,6 +510,18 @@ def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
     assert "because of Turns, object 1: self.turn (generator)" in failure
     client.call(turns, "mend")
     assert told() == {""}
+
+
+def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_verdict() -> None:
+    """A follower's may have its cause on that follower's node, so the leader tries a snapshot first."""
+    cluster = Cluster()
+    fault = Verdict((1,), "__getstate__", "raised", kind=FaultKind.PICKLING)
+    follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
+    state = cluster.leader.service.state
+    state.receive(follower.me, fault, cluster.now_s)
+    assert (state.wants_trial, state.verdicts.take_due(cluster.now_s)) == (True, ())
+    state.failed(str(fault), [fault], cluster.now_s)
+    assert (state.wants_trial, [each.objects for each in state.verdicts.take_due(cluster.now_s)]) == (False, [(1,)])
 
 
 def test_a_replica_whose_state_is_wrong_restores_another_replicas() -> None:

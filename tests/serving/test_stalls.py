@@ -15,7 +15,9 @@ def stick(node: Node) -> None:
 
 
 @pytest.mark.parametrize(("method", "expected"), [("increment", 1), ("getvalue", 0)])
-def test_a_stuck_leader_hands_over_and_the_call_is_answered(method: str, expected: int) -> None:
+def test_a_stuck_leader_hands_over_and_the_call_is_answered(
+    method: str, expected: int, caplog: pytest.LogCaptureFixture
+) -> None:
     """A read is in no slot, so the leader has to give the followers one with which they can pass it."""
     cluster = Cluster()
     client, old = cluster.client(), cluster.leader
@@ -26,6 +28,7 @@ def test_a_stuck_leader_hands_over_and_the_call_is_answered(method: str, expecte
     cluster.run(1.0)
     assert cluster.leader is not old
     assert client.result(seq) == expected
+    assert f"hands over to replica {cluster.leader.me.index}: its executor is stuck" in caplog.text
 
 
 def test_a_leader_stays_while_all_replicas_are_stuck() -> None:

@@ -12,7 +12,15 @@ from concoord_ray.paxos.messages import Progress, SnapshotChunk, SnapshotComing,
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.serving import transfer
-from concoord_ray.serving.transfer import KEEP_S, Snapshot, SnapshotSchedule, SnapshotSink, SnapshotSource
+from concoord_ray.serving.transfer import (
+    KEEP_S,
+    Snapshot,
+    SnapshotSchedule,
+    SnapshotSink,
+    SnapshotSource,
+    StateKeeping,
+    Trials,
+)
 from tests.paxos.pieces import NOOP, replica, view
 
 CONFIG = Config()
@@ -329,3 +337,28 @@ def test_a_discarded_snapshot_is_replaced_at_once() -> None:
     schedule.discarded()
     assert schedule.durable_slot == 0
     assert schedule.is_due(follower(applied_slot=10))
+
+
+# Trial snapshots.
+
+
+def next_trial_s(trials: Trials) -> float:
+    return next(step / 2 for step in range(100) if trials.is_due(follower(), step / 2))
+
+
+@pytest.mark.parametrize(("size_bytes", "pause_s"), [(1, 1.0), (1 << 20, 2.0), (4 << 20, 8.0)])
+def test_a_larger_state_is_tried_more_rarely(size_bytes: int, pause_s: float) -> None:
+    trials = Trials()
+    trials.made(Snapshot(5, ChunkedBytes([bytes(size_bytes)])), 0.0)
+    assert next_trial_s(trials) == pause_s
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_verdict_ends_the_pause_after_a_trial_only_if_that_has_failed(has_failed: bool) -> None:
+    state = StateKeeping(follower(), CONFIG)
+    state.made(Snapshot(5, WHOLE.data), 0.0)
+    if has_failed:
+        state.failed("a generator", (), 0.0)
+    assert next_trial_s(state.trials) == (transfer.SNAPSHOT_RETRY_S if has_failed else 1.0)
+    state.obeyed((), 10, is_late=False, now_s=0.0)
+    assert next_trial_s(state.trials) == (0.0 if has_failed else 1.0)

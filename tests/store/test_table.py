@@ -534,3 +534,18 @@ def test_a_replicated_object_in_a_result_becomes_a_handle() -> None:
     seq = client.park(queue, "get")
     replies = client.send(calling(queue, "put", Handle(counter)))
     assert [returned(each) for each in replies if each.seq == seq] == [counter]
+
+
+def test_a_deleted_object_that_is_still_stored_stays_a_handle_when_its_group_joins_a_larger_one() -> None:
+    log = RestoredLog()
+    client = log.open()
+    deleted = client.create(Counter)
+    keeper = client.create(Register, Handle(deleted))
+    client.ask(Delete(deleted))
+    larger = client.create(Register, *(Handle(client.create(Counter)) for _ in range(3)))
+    client.call(larger, "append", Handle(keeper))
+    log.restore()
+    for machine in log.machines:
+        reply = machine.read(client.again(-1, calling(keeper, "get")))
+        assert reply is not None
+        assert values.decode(reply.payload, lambda _, info: info.object_id) == [deleted]

@@ -195,6 +195,26 @@ def test_migrate_uses_the_new_classes_and_sentinels(client: Client, load: Load) 
     assert result(client.only(holder.send(CloseSession()))) is True
 
 
+def test_an_object_goes_on_sharing_a_global_whose_longer_name_is_gone(client: Client, load: Load) -> None:
+    source = """
+        NOTES = []
+        DEFAULTS = {"notes": NOTES}
+        class Form:
+            def __init__(self): self.notes = DEFAULTS["notes"]
+            def shares(self): return self.notes is NOTES
+    """
+    form = client.create(load(source).Form)
+    assert client.call(form, "shares") is True
+    client.upgrade(form, load(source.replace('DEFAULTS["notes"]', "NOTES")).Form)
+    assert client.call(form, "shares") is True
+
+
+def test_an_object_keeps_its_value_of_a_global_that_the_new_code_changes(client: Client, load: Load) -> None:
+    account = client.create(load(FIRST).Account)
+    client.upgrade(account, load(SECOND).Account)
+    assert client.call(account, "most") == (5, 6)
+
+
 def test_keys_cannot_lose_fields(client: Client, load: Load) -> None:
     key = load(FIRST.replace("n: int", "n: int\n    zone: int")).Key
     table = client.create(Map, {key(1, 1): "a", key(1, 2): "b"})
