@@ -12,19 +12,22 @@ import pytest
 from concoord_ray.archive import standing
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, Successor
 from concoord_ray.archive.standing import (
+    Begin,
     ClaimAfter,
     End,
     Place,
     Reason,
     Release,
     RemoteOwner,
+    Secret,
+    Source,
     Standing,
     Wait,
     Wish,
     Writing,
     next_step,
 )
-from tests.archive.clusters import Breach, search
+from tests.archive.clusters import REGISTRY, Breach, search
 
 STAND_BY, CALL = Wish.STAND_BY, Wish.CALL
 
@@ -93,6 +96,37 @@ def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
     release = ChainLink(1, LinkKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
     seen: Any = SimpleNamespace(last=release, is_silent=True, successor_is_busy=True)
     assert next_step(Place("blue", STAND_BY), seen) == Wait(Reason.SUCCESSOR)
+
+
+@pytest.mark.parametrize(
+    ("kind", "has_disks", "source"),
+    [
+        (LinkKind.LOG, True, Source.DISKS),
+        (LinkKind.LOG, False, Source.ARCHIVE),
+        (LinkKind.RELEASE, True, Source.ARCHIVE),
+    ],
+)
+def test_a_start_prefers_the_disks_unless_the_archive_is_known_to_have_everything(
+    kind: LinkKind, has_disks: bool, source: Source
+) -> None:
+    last = ChainLink(1, kind, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0)
+    seen: Any = SimpleNamespace(last=last, is_silent=True, owner_answers=False, is_drained=False, has_disks=has_disks)
+    step = next_step(Place("blue", STAND_BY), seen)
+    assert isinstance(step, Begin)
+    assert step.source is source
+
+
+@pytest.mark.parametrize(("wish", "step"), [(CALL, Wait(Reason.VACANCY)), (Wish.LEAVE, End())])
+def test_a_client_of_an_archive_without_an_owner_waits_for_one_unless_it_is_leaving(wish: Wish, step: Any) -> None:
+    seen: Any = SimpleNamespace(last=None, holds_here=True)
+    assert next_step(Place("blue", wish, Standing.CLIENT, remote_owner=RemoteOwner("green", ())), seen) == step
+
+
+def test_a_new_guest_calls_the_owner_from_which_it_has_the_secret() -> None:
+    owner = RunInfo("theirs", "id", 0, "id", 1, "3")
+    last = ChainLink(1, LinkKind.LOG, owner, 0, 0, 0, members=REGISTRY)
+    place = standing.begun(Place("blue", STAND_BY), Begin(Standing.GUEST, "id", Secret.ASKED), owner, last)
+    assert place.remote_owner == RemoteOwner("theirs", REGISTRY)
 
 
 def test_a_drained_cluster_refuses_a_recovery_before_it_stops_anything() -> None:

@@ -37,9 +37,9 @@ class Writing:
             self.writer.uploaded(now_s, has_failed=has_failed)
         return is_due
 
-    def link(self) -> ChainLink:
+    def link(self, ahead_ns: int = 0) -> ChainLink:
         now_ns = round(self.cluster.now_s * SECOND_NS)
-        link, _ = self.writer.next_link(self.replica, (), self.cluster.now_s, now_ns, now_ns)
+        link, _ = self.writer.next_link(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
         self.writer.found(link, is_whole=True, was_writing=True)
         return link
 
@@ -67,6 +67,12 @@ def test_a_chain_that_begins_with_a_snapshot_has_the_time_of_that_snapshot() -> 
     link = writing.link()
     assert (link.follows_gap, link.next_slot) == (True, writing.replica.truncation.applied_slot)
     assert [Timeline(link.stretches).places_of(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
+
+
+def test_a_clock_that_jumps_ahead_while_a_leader_writes_is_not_taken_for_a_stop() -> None:
+    writing = Writing()
+    writing.link()
+    assert writing.link(ahead_ns=100 * SECOND_NS).stretches[-1].jump_ns == 100 * SECOND_NS
 
 
 @pytest.mark.parametrize("is_named", [False, True], ids=["the snapshot is new", "the last link names it"])

@@ -18,7 +18,7 @@ from concoord_ray.objects import Counter, Lock, PriorityQueue, Queue, WorkQueue
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Batch, Call, CallKey, Cancel, CloseSession, Delete, Resume, Verdict
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.store.table import refuse
+from concoord_ray.store.table import refuse, value
 from tests.machine.log import Client, Log, calling, error, refused, result
 from tests.machine.restored import AlwaysRestoredLog
 
@@ -133,7 +133,7 @@ def test_a_full_table_refuses_new_keys_until_some_expire_or_their_object_is_dele
 
 
 def test_the_limit_on_bytes_drops_the_oldest_large_results_but_no_key() -> None:
-    client = limited(max_idempotency_bytes=2500)
+    client = limited(max_idempotency_bytes=2 * len(value("x" * 1000).payload))
     till = client.create(Till)
     calls = [keyed("small", till, "ring"), *(keyed(key, till, "ring", 1000) for key in "abc")]
     for call in calls:

@@ -44,7 +44,7 @@ class JudgedLog(AlwaysRestoredLog):
         return self._carry(verdict, entries)
 
     def replay_with_fault(
-        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None
+        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None, *others: Verdict
     ) -> None:
         """Execute the log again, or its part after a snapshot, with a verdict that keeps calls from this slot on."""
         below = len(self.batches)
@@ -55,7 +55,7 @@ class JudgedLog(AlwaysRestoredLog):
             if saved is not None:
                 machine.restore(saved)
             for batch in self.batches[machine.next_slot :]:
-                machine.apply_batch(machine.next_slot, decode_batch(batch), [verdict])
+                machine.apply_batch(machine.next_slot, decode_batch(batch), [verdict, *others])
             machine.take_applied()
         self._carry(verdict, ())
 
@@ -266,6 +266,17 @@ def test_a_second_fault_in_the_entry_of_a_refused_upgrade_quarantines(log: Judge
     assert len(machine.quarantined) == 1
 
 
+@pytest.mark.parametrize("extra", [b"", b"\x91" * 100_000 + b"\x00"], ids=["cut short", "nested too deeply"])
+def test_a_verdict_on_an_entry_that_cannot_be_decoded_still_quarantines(
+    log: JudgedLog, client: Client, extra: bytes
+) -> None:
+    """The fault was in a guard that the entry's acknowledgements have run."""
+    bad = client.create(Worker)
+    command = b"\x92" + encode_message(CloseSession())[1:] + extra
+    log.blame(bad, replace(client.entry(CloseSession()), command=command))
+    assert log.quarantined() == {bad}
+
+
 # Kept calls.
 
 
@@ -288,6 +299,16 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert isinstance(error(client.ask(upgrading(bad, Fixed, lambda _: 1 / 0))), ZeroDivisionError)
     assert (client.upgrade(bad, Fixed, in_cents), log.quarantined()) == (2, set())
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
+
+
+def test_a_call_that_another_verdict_has_skipped_is_not_replayed(log: JudgedLog, client: Client) -> None:
+    bad, slot = client.create(Worker), len(log.batches)
+    for amount in (1, 2):
+        client.call(bad, "add", amount)
+    skipping = Verdict((bad,), "add", "crashed", slot + 1, 0, answered_below=len(log.batches))
+    log.replay_with_fault(bad, slot, FaultKind.OTHER, None, skipping)
+    client.ask(Resume(bad))
+    assert client.call(bad, "add", 0) == 1
 
 
 @pytest.mark.parametrize("method", ["pay", "misspelt"], ids=["in one group", "in their own groups"])

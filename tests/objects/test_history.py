@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray import CallTimeout, Change, HistoryLost
-from concoord_ray.objects import AtomicLong, AtomicReference, Map, history
+from concoord_ray.objects import AtomicLong, AtomicReference, Map, history, values
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import calling, error
 from tests.objects.calls import RestoredStory, Story
@@ -165,7 +165,7 @@ def test_a_watch_raises_call_timeout_without_a_leader_too_and_goes_on(monkeypatc
         assert next(watch).key == "a"
 
 
-class Peeking(Map[str, int]):
+class Peeking(values.Map[str, int]):
     @readonly
     def peek(self) -> Any:
         return self.version()
@@ -175,6 +175,11 @@ def test_a_read_cannot_begin_a_history() -> None:
     """It would begin on one replica alone."""
     story = Story(Peeking)
     assert isinstance(error(story.session("reader").read(story.object_id, "peek")), TypeError)
+
+
+def test_a_limit_of_no_changes_or_no_writes_is_refused() -> None:
+    story = Story(Map)
+    assert story.does("a", "changes", 0, limit=0) == story.does("a", "keep_history", 0) == {"a": ValueError}
 
 
 @pytest.mark.parametrize("lacking_bytes", [0, 1])

@@ -227,6 +227,13 @@ def test_a_map_frees_expired_entries_without_writes() -> None:
     assert story.log.applied.next_deadline_ns is None
 
 
+def test_a_map_has_one_timer_and_searches_more_rarely_the_more_items_can_expire() -> None:
+    story = Story(Map, dict.fromkeys(range(499)), ttl=100)
+    story.call("a", "set", "soon", 0, ttl=0.001)
+    (alarm,) = story.log.machines[0].state.timers.live()
+    assert alarm.deadline_ns == pytest.approx(story.log.time_ns + 0.06e9, abs=1)
+
+
 def test_a_limiter_serves_in_order_and_skips_those_who_left() -> None:
     story = RestoredStory(RateLimiter, rate=1, burst=3)
     assert story.call("a", "acquire", 3) is True

@@ -139,6 +139,20 @@ def test_dead_letters_can_be_put_back_or_discarded() -> None:
     assert (drain(story), story.read("dead_letters")) == ([("c", 1), ("a", 1)], [])
 
 
+def test_a_redriven_item_goes_to_a_receiver_that_waits() -> None:
+    story = Story(WorkQueue, max_attempts=1)
+    story.call("p", "put", "a")
+    story.call("c", "nack", story.call("c", "receive"))
+    assert story.does("waiting", "receive") == {}
+    assert brief(story.does("operator", "redrive")) == {"operator": 1, "waiting": ("a", 1)}
+
+
+@pytest.mark.parametrize("method", ["put", "put_nowait"])
+def test_a_put_returns_the_id_of_its_item(method: str) -> None:
+    story = Story(WorkQueue)
+    assert story.call("p", method, "a") == story.call("c", "receive").id
+
+
 def test_a_cancelled_receive_is_no_attempt_and_its_items_come_first() -> None:
     story = RestoredStory(WorkQueue, max_attempts=1, visibility_timeout=10)
     story.call("p", "put_many", "abc")

@@ -63,8 +63,8 @@ def test_a_leader_does_not_wait_for_absent_replicas() -> None:
     assert one.leader.may_propose
 
 
-@pytest.mark.parametrize("is_back", [False, True])
-def test_a_leader_waits_for_a_silent_replica_again_only_if_it_reconnects(is_back: bool) -> None:
+@pytest.mark.parametrize("back", ["never", "before the epoch", "in phase 1"])
+def test_a_leader_waits_for_a_silent_replica_again_only_if_it_reconnects(back: str) -> None:
     """Its process may be stopped with its connections open."""
     one = entered()
     heartbeats = math.ceil(TIMEOUT_S / CONFIG.heartbeat_interval_s) + 1
@@ -72,17 +72,19 @@ def test_a_leader_waits_for_a_silent_replica_again_only_if_it_reconnects(is_back
         tell(one, 1, now_s=now_s)
         one.majority_heard_at_s = now_s
         one.tick(now_s)
-    if is_back:
+    if back == "before the epoch":
         one.disconnected(replica(2), now_s)
         one.connected(replica(2), now_s)
     third = View(2, SECOND.acceptors, SECOND.replicas, 6)
     one.receive(replica(1), Decisions(1, 5, (stop_sign(third),), 6), now_s)
+    if back == "in phase 1":
+        one.connected(replica(2), now_s)
     for index in (0, 1):
         one.receive(acceptor(index), replace(promise(one.leader.ballot, from_slot=6), epoch=2), now_s)
     assert one.is_leader
     assert not one.leader.may_propose
     tell(one, 1, epoch=2, now_s=now_s)
-    assert one.leader.may_propose is not is_back
+    assert one.leader.may_propose is (back == "never")
 
 
 def test_a_leader_waits_at_most_an_election_timeout() -> None:

@@ -340,6 +340,18 @@ def test_routes_are_dropped_with_the_answer() -> None:
     assert len(service.readings.unanswered) == 0
 
 
+def test_a_leader_that_steps_down_forgets_the_commands_that_it_has_not_proposed() -> None:
+    """Their clients send them to the next leader, or have given them up."""
+    cluster = Cluster(SMALL)
+    client, service = cluster.client(), cluster.leader.service
+    counter = client.create(Counter)
+    submit_by_hand(cluster, client, encode_message(calling(counter, "increment")), [100])
+    service.replica.abdicate(cluster.now_s)
+    cluster.run(2.0)
+    assert cluster.leader.service is service, "it is elected again"
+    assert client.read(counter, "getvalue") == 0
+
+
 # Changes of leadership.
 
 
@@ -681,6 +693,15 @@ def test_a_silent_client_loses_its_locks_and_a_live_one_keeps_them() -> None:
     late = silent.submit(calling(lock, "release"))
     cluster.settle()
     assert expired(silent, late)
+
+
+def test_a_session_that_is_never_used_expires_after_its_lease() -> None:
+    cluster = Cluster(Config(session_ttl_s=1.0))
+    cluster.cut.add(cluster.client().me)
+    cluster.run(0.5)
+    assert cluster.leader.service.n_sessions == 1
+    cluster.run(0.6)
+    assert cluster.leader.service.n_sessions == 0
 
 
 def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases() -> None:

@@ -362,3 +362,21 @@ def test_a_verdict_ends_the_pause_after_a_trial_only_if_that_has_failed(has_fail
     assert next_trial_s(state.trials) == (transfer.SNAPSHOT_RETRY_S if has_failed else 1.0)
     state.obeyed((), 10, is_late=False, now_s=0.0)
     assert next_trial_s(state.trials) == (0.0 if has_failed else 1.0)
+
+
+# A state that contradicts a verdict.
+
+
+def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
+    one = follower()
+    state, patience_s = StateKeeping(one, CONFIG), 3 * CONFIG.election_timeout_s
+    state.obeyed((), 10, is_late=True, now_s=0.0)
+    barred = []
+    for now_s in (0.99 * patience_s, patience_s):
+        state.tick(now_s)
+        barred.append(one.election.is_barred)
+    assert barred == [True, False]
+    one.leader.is_leading = True
+    state.tick(patience_s)
+    assert not state.is_wrong
+    assert [each.source for each in state.verdicts.take_due(patience_s)] == [one.me]

@@ -9,6 +9,7 @@ import pytest
 
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
+from concoord_ray.store.code import Parts
 from tests.machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
 from tests.machine.restored import AlwaysRestoredLog
 from tests.pickling.releases import Load
@@ -213,6 +214,12 @@ def test_an_object_keeps_its_value_of_a_global_that_the_new_code_changes(client:
     account = client.create(load(FIRST).Account)
     client.upgrade(account, load(SECOND).Account)
     assert client.call(account, "most") == (5, 6)
+
+
+def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> None:
+    """With another digest it would count as changed, and an upgrade would copy it over the new code's value."""
+    parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
+    assert [parts.digest(name).hex() for name in parts.variables] == ["9603888c6066076c72dd11acfb946bdc"]
 
 
 def test_keys_cannot_lose_fields(client: Client, load: Load) -> None:
