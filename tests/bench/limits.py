@@ -198,7 +198,7 @@ def sessions() -> None:
         until(lambda: not concoord.ps().n_waiting)
 
     counter, event = concoord.Counter.remote(), concoord.Event.options(name="never").remote()
-    for clients, each in ((100, 1), (1000, 1), (100, 10), (100, 100)):
+    for clients, each in ((100, 1), (100, 10), (100, 100)):
         measure(clients, each)
 
 
