@@ -35,7 +35,7 @@ from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.pickling.versions import pin
-from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.directory import Directory
 from concoord_ray.runtime.introspection import text_of
@@ -167,9 +167,10 @@ def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ti
         connection = _connections.get(_key(ticket))
         if connection is None or connection.client.is_gone:
             connection = ProxySession(ticket)
-            for key, known in list(_connections.items()):
+            for key, known in reversed(list(_connections.items())):  # The latest comes first, and counts.
                 if known.client.boot.name == ticket.boot.name:
-                    connection.client.tracker.succeed(known.client.tracker.last_used, known.client.tracker.left_session)
+                    old, is_own = known.client.tracker, known.client.pid == os.getpid()  # Else it is a parent's.
+                    connection.client.tracker.succeed(old.last_used, old.left_session if is_own else OWN)
                     if known.client.is_gone:
                         del _connections[key]
             _connections[_key(ticket)] = connection

@@ -159,7 +159,7 @@ class CallTracker(LeaderClient):
         #: Whether the next call of a method is the one to tell. It fails with SessionExpired.
         self.must_report_recovery = False
         #: The session that this process had when its ensemble stopped, until it is known that this held nothing, or a
-        #: caller has been told. Calls of methods wait while the restarted ensemble is being asked about it.
+        #: caller has been told. Calls wait while the restarted ensemble is being asked about it.
         self._left_session, self._is_asking = OWN, False
         #: The call that started last. It is None once the leader has answered that call, which shows that the leader
         #: has received all earlier calls too.
@@ -302,13 +302,15 @@ class CallTracker(LeaderClient):
     def number(self, call: PendingCall) -> Entry | None:
         """Give a call its seq, and return its entry.
 
-        Return None if the call's session is not open, or if the call has to report a recovery. If the command
+        Return None if the call's session is not open, or if the call may have to report a loss. If the command
         cannot be encoded, fail the call and return None.
         """
         session = self._session
         if session is None or session.id is None or (call.session and call.session != session.id):
             return None
-        if (self._is_asking or self.must_report_recovery) and _can_report(call):
+        if self.must_report_recovery and _can_report(call):
+            return None
+        if self._is_asking and not call.session:  # The question, like all of the tracker's own commands, has one.
             return None
         try:
             call.entry = session.entry(call.command, readonly=call.readonly)
@@ -417,7 +419,7 @@ class CallTracker(LeaderClient):
         question.on_end = tell
         self._send(question)
 
-    def _ask_about_left_session(self) -> None:
+    def _ask_about_left_session(self, session: int) -> None:
         def go_on(question: PendingCall) -> None:
             assert question.ending is not None
             try:
@@ -426,10 +428,11 @@ class CallTracker(LeaderClient):
                 self.must_report_recovery = True
             if not self.must_report_recovery:
                 self.former, self._left_session = "", OWN
-            self._is_asking, self._retry_at_s = False, 0.0  # The next tick sends the calls that have waited.
+            self._is_asking = False
+            self._send_queued()
 
         question = PendingCall(HasGrants(self._left_session), readonly=True)
-        question.on_end = go_on
+        question.session, question.on_end = session, go_on
         self._send(question)
 
     def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
@@ -634,7 +637,7 @@ class CallTracker(LeaderClient):
         if last != OWN:
             self._send_own(Keep(OWN, Keeping.GOES_ON, last_session=last), number)
         elif self._is_asking:
-            self._ask_about_left_session()
+            self._ask_about_left_session(number)
         self.gateway.watch(number)
         self._send_queued()
 

@@ -479,14 +479,15 @@ def test_after_a_restart_only_a_process_that_held_something_gets_an_error(proces
     process.taken()
     first = process.begin()
     process.open(SESSION + 1)
-    for answer in (True, 0) if has_grants else (False,):  # No call of a method goes out before the answers.
+    if not has_grants:
+        process.tracker.close_session(lambda: None)
+    for answer in (True, 0) if has_grants else (False,):  # Nothing else goes out before the answers.
         ((_, question),) = [each for each in process.taken() if isinstance(each[1], Read | Request)]
         assert isinstance(question, Read)
         assert decode_command(question.entry.command) in (HasGrants(SESSION), KeptUntil(old.last_used))
         process.answer(question.entry.seq, answer, SESSION + 1)
-        process.look()
     if has_grants:
         with pytest.raises(SessionExpired, match="started again while this process held"):
             first.result()
         process.begin()
-    assert process.commands() == [(1, acquire("1"))]
+    assert process.commands() == [(1, acquire("1")), *([] if has_grants else [(2, CloseSession())])]
