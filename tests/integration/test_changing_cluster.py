@@ -154,7 +154,8 @@ def test_a_majority_of_the_nodes_is_drained_at_once() -> None:
 
 def two_drains() -> None:
     """The spares are in the zones of the drained nodes; the head has room, but is not selected."""
-    with Nodes(["--labels=zone=h"]) as cluster:
+    notice = {"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "80"}  # Six nodes on two busy cores need more than Ray's 30 s.
+    with Nodes(["--labels=zone=h"], notice) as cluster:
         workers = [cluster.add(f"--labels=zone={zone}") for zone in "aabbc"]
         with pytest.raises(concoord.ConfigurationError, match=r"label_selector=.*0 of 6 do"):
             concoord.init(label_selector={"zone": "z"}, timeout_s=1)
