@@ -22,6 +22,7 @@ clusters for a breach of these rules:
 - S6. A cluster that has been a guest keeps old states at least as long as the owner before it.
 - S7. The clients of a cluster keep their ensemble id and secret through every hand-over between clusters that it knows.
 - S8. Once nothing fails any more, one cluster owns the archive if any may, and the others call its members.
+- S9. A cluster whose processes hold anything does not end while another cluster serves their sessions, or is about to.
 """
 
 from __future__ import annotations
@@ -207,7 +208,7 @@ class Seen(Protocol):
 
     @property
     def holds_here(self) -> bool:
-        """Whether a process of this cluster holds anything."""
+        """Whether a process of this cluster may hold anything."""
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -269,7 +270,7 @@ def next_step(place: Place, seen: Seen) -> Step:
         return _while_claiming(place, seen)
     if place.wish is Wish.RECOVER:
         return _before_recovery(place, seen)
-    if place.wish is Wish.LEAVE and not (place.remote_owner is not None and seen.holds_here):
+    if place.wish is Wish.LEAVE and place.remote_owner is not None and not seen.holds_here:
         return End()
     if place.standing is Standing.GUEST and not _may_own(place, seen):
         return _as_client(place)

@@ -18,12 +18,12 @@ from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import find_data
 from concoord_ray.config import Config
-from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.errors import ConcoordError, ConfigurationError, Overloaded, SessionExpired
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
-from concoord_ray.protocol.reports import decode_uses
+from concoord_ray.protocol.reports import Uses, decode_uses
 from concoord_ray.ray_private.cluster import draining_nodes
 from concoord_ray.roles.directory import ArchiveReport
 
@@ -195,25 +195,36 @@ class Look(Seen):
         return find_ready_guest(self._plan)
 
     @cached_property
-    def _holders(self) -> list[tuple[str, str]]:
-        """The name of each held object, with the description of a process that holds it."""
+    def _uses(self) -> Uses:
         client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
-        uses = decode_uses(client.call(ListUses(_LISTED), readonly=True))
-        return [(use.name or f"a {use.class_name}", each.process) for use in uses.used for each in use.holders]
+        return decode_uses(client.call(ListUses(_LISTED), readonly=True))
+
+    @property
+    def _holders(self) -> list[tuple[str, str]]:
+        """The name of each held object that is listed, with the description of a process that holds it."""
+        return [(use.name or f"a {use.class_name}", each.process) for use in self._uses.used for each in use.holders]
+
+    def _may_hold(self, label: str) -> bool:
+        """Return whether a process whose description ends with ``label`` holds anything, or the list is cut short."""
+        uses = self._uses
+        is_cut = len(uses.used) < uses.n_used or any(len(use.holders) < use.n_holders for use in uses.used)
+        return is_cut or any(process.endswith(label) for _, process in self._holders)
 
     @property
     @override
     def delays_drain(self) -> bool:
         """A drain by Ray itself has no timeout that could be waited for."""
         patience_s = min(map(records.drain_patience_s, draining_nodes() | records.drained_nodes()), default=0.0)
-        return time.monotonic() - (self._lookout.drained_since_s or 0.0) < patience_s and bool(self._holders)
+        return time.monotonic() - (self._lookout.drained_since_s or 0.0) < patience_s and self._may_hold("")
 
     @property
     @override
     def holds_here(self) -> bool:
         """If the ensemble does not answer, nobody's lease is being renewed either."""
         try:
-            return any(process.endswith(cluster_label(self._plan)) for _, process in self._holders)
+            return self._may_hold(cluster_label(self._plan))
+        except (Overloaded, SessionExpired):  # It does answer, so the liaison looks again.
+            raise
         except ConcoordError:
             return False
 
@@ -223,6 +234,8 @@ class Look(Seen):
         if reason is Reason.HOLDERS:
             label = cluster_label(self._plan) if wish is Wish.LEAVE else ""
             held = sorted({f"{name} by {process}" for name, process in self._holders if process.endswith(label)})
+            if not held:
+                return "Too much is held to tell whether any of it is held by this cluster."
             return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
         if reason is Reason.WRITER:
             return "There is no leader." if self.report is None else self.report.error or "The archive is behind."

@@ -1,8 +1,9 @@
 """A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.standing``.
 
 A step is split into a look and an action, and anything may happen between the two. That stands for pauses of any
-length. An action may be cut short at each of its writes, which stands for crashes and for lost answers. The members of
-a run are reduced to what they do to the chain: write a link, write the release, be fenced, or die.
+length. A cluster's own leader may also write in the middle of a look, after the last link was read. An action may be
+cut short at each of its writes, which stands for crashes and for lost answers. The members of a run are reduced to what
+they do to the chain: write a link, write the release, be fenced, or die.
 """
 
 from __future__ import annotations
@@ -110,10 +111,11 @@ class Look:
     """Implements ``Seen`` for one cluster of a world."""
 
     can_call_owner = True
-    delays_drain = holds_here = successor_is_busy = False  # They only delay a step, as a pause does.
+    delays_drain = successor_is_busy = False  # They only delay a step, as a pause does.
 
-    def __init__(self, world: World, own: Cluster) -> None:
+    def __init__(self, world: World, own: Cluster, *, holds_here: bool = False) -> None:
         self.last, self.is_silent, self.is_drained = world.last, world.is_silent, own.is_drained
+        self.holds_here = holds_here
         self._world, self._own = world, own
 
     @property
@@ -209,10 +211,25 @@ def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterato
                 yield claimed.having(index, place=place.as_owner(), is_ahead=True)
 
 
-def look(world: World, index: int) -> Step | None:
-    own = world.clusters[index]
-    step = None if own.place is None else standing.next_step(own.place, Look(world, own))
+def look(world: World, index: int, own: Cluster | None = None) -> Step | None:
+    """Return a cluster's next step, None if it waits. ``own`` is what has become of it since it read the last link."""
+    own = own or world.clusters[index]
+    if own.place is None:
+        return None
+    step = standing.next_step(own.place, Look(world, own))
+    if isinstance(step, End) and goes_on_elsewhere(world, own.place):
+        check(standing.next_step(own.place, Look(world, own, holds_here=True)) != step, "S9: holders are cut off")
     return None if isinstance(step, Wait) else step
+
+
+def goes_on_elsewhere(world: World, place: Place) -> bool:
+    """Return whether a cluster's sessions are served by another cluster, or are about to be."""
+    last, run = world.last, place.run
+    if last is None or run is None or world.is_silent:
+        return False
+    is_awaited = last.successor is not None and last.successor.cluster != place.cluster
+    is_shared = (run.ensemble, run.secret_id) == (last.owner.ensemble, last.owner.secret_id)
+    return is_shared and (is_awaited or last.kind is not LinkKind.RELEASE)
 
 
 def members_step(world: World, index: int) -> World | None:
@@ -273,6 +290,8 @@ def successors(world: World) -> Iterator[World]:
             yield world.having(index, chosen=(step, world.last))
         if written := members_step(world, index):
             yield written
+            if own.chosen is None and (step := look(world, index, written.clusters[index])):
+                yield written.having(index, chosen=(step, world.last))
         if world.budget:
             yield from disturbances(world._replace(budget=world.budget - 1), index)
     successor = world.last and world.last.successor

@@ -1,4 +1,4 @@
-"""Every state that clusters can reach around one archive keeps the rules S1 to S8, and the search can fail."""
+"""Every state that clusters can reach around one archive keeps the rules S1 to S9, and the search can fail."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from concoord_ray.archive.standing import (
     Begin,
     ClaimAfter,
     End,
+    Follow,
     Place,
     Reason,
     Release,
@@ -58,6 +59,12 @@ def test_no_order_of_steps_breaks_a_rule(wishes: tuple[Wish, ...], faults: int) 
         ("_as_client", "Secret.KEPT", "Secret.NEW", "S7"),
         ("_is_reserved", "not seen.is_silent", "True", "S8"),
         ("as_owner", "(Wish.OWN, Wish.RECOVER)", "(Wish.RECOVER,)", "S8"),
+        (
+            "next_step",
+            "place.remote_owner is not None and not seen.holds_here",
+            "not (place.remote_owner and seen.holds_here)",
+            "S9",
+        ),
     ],
 )
 def test_the_search_finds_a_planted_fault(
@@ -146,3 +153,10 @@ def test_a_recovery_claims_after_a_late_link_only_if_the_deposed_run_has_written
 def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
     seen: Any = SimpleNamespace(holds_here=False)
     assert next_step(Place("blue", Wish.LEAVE, Standing.GUEST, remote_owner=RemoteOwner("green", ())), seen) == End()
+
+
+def test_a_cluster_that_has_missed_its_own_release_follows_the_successor_before_it_leaves() -> None:
+    run = RunInfo("run", "id", 0, "id", 1, "3")
+    release = ChainLink(1, LinkKind.RELEASE, run, 0, 0, 0, successor=Successor("green", "guest", REGISTRY))
+    seen: Any = SimpleNamespace(last=release, is_silent=False)
+    assert next_step(Place("blue", Wish.LEAVE, Standing.CLIENT, run), seen) == Follow(RemoteOwner("guest", REGISTRY))
