@@ -116,14 +116,14 @@ def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
 ) -> None:
     """The check of a new object does not look into the objects among its arguments."""
     costs = []
-    for size in (10, 5_000):
+    for size in (10, 10, 5_000):  # The first one fills the process's caches.
         log = Log()
         client = log.open()
         given = shared(client, size)
         create = client.entry(creation(cls, Handle(given)))
         costs.append(calls_of(log.machines[0], encode_message(Batch(log.time_ns, log.time_ns, (create,)))))
         assert len(log.machines[0].objects.instances()) == 2
-    assert abs(costs[0] - costs[1]) < 50  # Garbage of earlier tests may be collected meanwhile.
+    assert abs(costs[1] - costs[2]) < 50
 
 
 @pytest.mark.parametrize("name", ["late", None])
