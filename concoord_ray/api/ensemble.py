@@ -384,7 +384,8 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     cluster. If that cannot be done within ``timeout_s``, ``shutdown`` raises ArchiveUnavailable or QuorumLost; nothing
     is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
     lacks**. If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold a
-    lock, a permit or a job, and a warning names them.
+    lock, a permit or a job, and a warning names them. It ends at a moment when they hold nothing. A process that
+    acquires something just then gets ``GrantLost``, and nobody else gets that grant before its lease has run out.
     """
     name = or_default(name)
     if (plan := _find_plan(name)) is not None:

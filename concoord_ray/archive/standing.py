@@ -22,7 +22,8 @@ clusters for a breach of these rules:
 - S6. A cluster that has been a guest keeps old states at least as long as the owner before it.
 - S7. The clients of a cluster keep their ensemble id and secret through every hand-over between clusters that it knows.
 - S8. Once nothing fails any more, one cluster owns the archive if any may, and the others call its members.
-- S9. A cluster whose processes hold anything does not end while another cluster serves their sessions, or is about to.
+- S9. A cluster whose processes may hold anything does not end while another cluster serves their sessions, or while
+  the archive is reserved for one that will.
 """
 
 from __future__ import annotations

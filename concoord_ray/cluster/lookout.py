@@ -18,7 +18,7 @@ from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import find_data
 from concoord_ray.config import Config
-from concoord_ray.errors import ConcoordError, ConfigurationError, Overloaded, SessionExpired
+from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
@@ -195,20 +195,24 @@ class Look(Seen):
         return find_ready_guest(self._plan)
 
     @cached_property
-    def _uses(self) -> Uses:
-        client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
-        return decode_uses(client.call(ListUses(_LISTED), readonly=True))
+    def _uses(self) -> Uses | None:
+        """What is held in the ensemble, None if that does not answer."""
+        try:
+            client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
+            return decode_uses(client.call(ListUses(_LISTED), readonly=True))
+        except ConcoordError:
+            return None
 
-    @property
-    def _holders(self) -> list[tuple[str, str]]:
-        """The name of each held object that is listed, with the description of a process that holds it."""
-        return [(use.name or f"a {use.class_name}", each.process) for use in self._uses.used for each in use.holders]
+    def _holders(self, label: str) -> set[str]:
+        """Return a text for each listed hold of a process whose description ends with ``label``."""
+        holds = ((use, each.process) for use in (self._uses.used if self._uses else ()) for each in use.holders)
+        return {f"{use.name or f'a {use.class_name}'} by {who}" for use, who in holds if who.endswith(label)}
 
     def _may_hold(self, label: str) -> bool:
-        """Return whether a process whose description ends with ``label`` holds anything, or the list is cut short."""
-        uses = self._uses
-        is_cut = len(uses.used) < uses.n_used or any(len(use.holders) < use.n_holders for use in uses.used)
-        return is_cut or any(process.endswith(label) for _, process in self._holders)
+        """Return False only if a complete list shows that none of those processes holds anything."""
+        if (uses := self._uses) is None or len(uses.used) < uses.n_used:
+            return True
+        return any(len(use.holders) < use.n_holders for use in uses.used) or bool(self._holders(label))
 
     @property
     @override
@@ -220,22 +224,15 @@ class Look(Seen):
     @property
     @override
     def holds_here(self) -> bool:
-        """If the ensemble does not answer, nobody's lease is being renewed either."""
-        try:
-            return self._may_hold(cluster_label(self._plan))
-        except (Overloaded, SessionExpired):  # It does answer, so the liaison looks again.
-            raise
-        except ConcoordError:
-            return False
+        return self._may_hold(cluster_label(self._plan))
 
     def explain(self, reason: Reason, wish: Wish) -> str:
         """Return what the cluster waits for, as a sentence or two."""
         chain = self._lookout.chain
         if reason is Reason.HOLDERS:
-            label = cluster_label(self._plan) if wish is Wish.LEAVE else ""
-            held = sorted({f"{name} by {process}" for name, process in self._holders if process.endswith(label)})
-            if not held:
-                return "Too much is held to tell whether any of it is held by this cluster."
+            if not (held := sorted(self._holders(cluster_label(self._plan) if wish is Wish.LEAVE else ""))):
+                why = "does not answer" if self._uses is None else "has too many holders to list them all"
+                return f"Something may still be held: the ensemble {why}."
             return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
         if reason is Reason.WRITER:
             return "There is no leader." if self.report is None else self.report.error or "The archive is behind."
