@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import sys
 import threading
@@ -115,9 +116,10 @@ def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
     cls: type, shared: Callable[[Client, int], int]
 ) -> None:
     """The check of a new object does not look into the objects among its arguments."""
-    costs = []
-    for size in (10, 10, 5_000):  # The first one fills the process's caches.
-        log = Log()
+    # cloudpickle caches what it finds in a function while that lives. The first log fills the cache, and stays.
+    gc.collect()
+    costs, logs = [], [Log(), Log(), Log()]
+    for size, log in zip((10, 10, 5_000), logs, strict=True):
         client = log.open()
         given = shared(client, size)
         create = client.entry(creation(cls, Handle(given)))
