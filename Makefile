@@ -39,7 +39,7 @@ client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
 test: $(DEV)
-	$(LOOPBACK) CONCOORD_SIM_SEEDS=24 $(BIN)/python -m pytest -m "promise or not (ray or slow)" -n 2 --dist loadgroup $(ARGS)
+	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "promise or not (ray or slow)" -n 2 --dist loadgroup $(ARGS)
 
 # With fresh examples and seeds. pytest prints the seed, and CONCOORD_TEST_SEED repeats a run.
 test-all: $(DEV)

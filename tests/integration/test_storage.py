@@ -51,7 +51,6 @@ def start(tmp_path: Path) -> Iterator[Callable[[str], Driver]]:
         yield lambda body: drivers.start(_START.format(storage=str(tmp_path)) + body, connect=False)
 
 
-@pytest.mark.promise
 def test_an_ensemble_restarts_from_its_storage_after_all_processes_died(start: Callable[[str], Driver]) -> None:
     first = start(
         """
