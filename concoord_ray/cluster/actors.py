@@ -473,17 +473,18 @@ class RoleActor:
         )
         await self._role.stop()
 
-    async def leave_for_good(self, *, is_shutdown: bool) -> None:
-        """Stop this member, and delete the data that it keeps in Ray's session folder if there is no ``storage=``.
-
-        With ``is_shutdown``, delete the data of all of the run's members on this node.
-        """
+    async def leave_for_good(self) -> None:
+        """Stop this member, and delete the data that it keeps in Ray's session folder if there is no ``storage=``."""
         await self.stop()
+        await self.delete_scratch(of_all=False)
+
+    async def delete_scratch(self, *, of_all: bool) -> None:
+        """Delete this member's data in Ray's session folder; with ``of_all``, those of the run's other members too."""
         if self._process.scratch:
             from concoord_ray.disk.scratch import delete  # noqa: PLC0415  # It would slow every first call.
 
             own = self._boot.data_directory(self._process.scratch)
-            await asyncio.to_thread(delete, own.parent if is_shutdown else own, self._process.shared_memory)
+            await asyncio.to_thread(delete, own.parent if of_all else own, self._process.shared_memory)
 
     async def save(self, slot: int) -> None:
         """Bring this acceptor's or replica's disk up to date for an orderly stop, with all slots below ``slot``."""
@@ -736,7 +737,7 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
     """
     members = layout.members(plan.config)
     if former := [actor for member, actor in running.items() if member not in members]:
-        wait([actor.leave_for_good.remote(is_shutdown=False) for actor in former], CLOSE_TIMEOUT_S)
+        wait([actor.leave_for_good.remote() for actor in former], CLOSE_TIMEOUT_S)
         if plan.config.storage:
             answering = describe(plan, list(running)).reports
             for member, actor in running.items():  # One at a time, since they may share a disk.
@@ -775,7 +776,9 @@ def delete_scratch(plan: Plan) -> None:
     """
     members = [] if plan.config.storage else sorted(running_members(plan))
     found = [find_actor(plan.actor_name(role, index)) for role, index in members if role is not Role.REGISTRY]
-    wait([actor.leave_for_good.remote(is_shutdown=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
+    # All stop first: a member that still runs would take the loss of its files for a fault of the disk.
+    wait([actor.stop.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
+    wait([actor.delete_scratch.remote(of_all=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
 
 
 def wait(refs: list[Any], timeout_s: float) -> list[Any]:

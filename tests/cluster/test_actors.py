@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray
@@ -41,6 +42,16 @@ def test_describe_leaves_out_members_that_ray_cannot_reach(monkeypatch: pytest.M
     monkeypatch.setattr(ray, "get", get)
     plan = Plan("default", "an id", b"secret", Config())
     assert actors.describe(plan, [(Role.ACCEPTOR, 0)]) == ({}, {})
+
+
+def test_all_members_have_stopped_before_one_deletes_their_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = Mock()
+    monkeypatch.setattr(actors, "running_members", lambda _: [(Role.ACCEPTOR, 0), (Role.REPLICA, 0)])
+    monkeypatch.setattr(actors, "find_actor", lambda _: seen)
+    monkeypatch.setattr(actors, "wait", seen.wait)
+    actors.delete_scratch(Plan("default", "an id", b"secret", Config()))
+    expected = ["stop.remote"] * 2 + ["wait"] + ["delete_scratch.remote"] * 2 + ["wait"]
+    assert [name for name, *_ in seen.mock_calls] == expected
 
 
 def test_acceptors_and_registries_import_neither_the_state_machine_nor_the_client() -> None:
