@@ -5,6 +5,7 @@ A breach raises ``Broken``, which ends the run at the very event that caused it.
 
 from __future__ import annotations
 
+import io
 import math
 import pickle
 import zlib
@@ -447,8 +448,13 @@ class ExactlyOnce:
 
 
 def _comparable(payload: bytes) -> bytes:
-    """Return a reply as it can be compared. After a snapshot, the pickle of an ``ObjectInfo`` shares other strings."""
-    return repr(pickle.loads(payload)).encode() if payload[:1] == b"\x80" and b"ObjectInfo" in payload else payload
+    """Return a reply as it can be compared. After a snapshot, the package's records share other strings than before."""
+    if payload[:1] != b"\x80" or not (b"ObjectInfo" in payload or b"concoord_ray.protocol.tags" in payload):
+        return payload
+    pickler = pickle.Pickler(unshared := io.BytesIO())
+    pickler.fast = True  # It shares nothing.
+    pickler.dump(pickle.loads(payload))
+    return unshared.getvalue()
 
 
 class GrantsOnlyToWaiters:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore
+from concoord_ray.objects.work_queue import _ENDING_TOGETHER_S
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
@@ -226,7 +227,8 @@ class GrantScripts(Scripts):
         return [(self._send_signal, 3), (self._await_signal, 4), (self._permits, 4), (self._order, 5), (self._work, 5)]
 
     def _final_state(self, name: str) -> Script:
-        """Also work on the jobs that are left."""
+        """Also work on the jobs that are left. One whose workers have died twice may still be delayed."""
+        yield Sleep(_ENDING_TOGETHER_S)
         yield self._call(name, "permits state", "inspect", of="permits", readonly=True)
         yield self._call(name, "jobs state", "inspect", of="jobs", readonly=True)
         yield self._call(name, "jobs", "receive_many", 1000, 0)
