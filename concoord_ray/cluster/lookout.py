@@ -196,7 +196,7 @@ class Look(Seen):
 
     @cached_property
     def _uses(self) -> Uses | None:
-        """What is held in the ensemble, None if that does not answer."""
+        """The ensemble's report of its holders, None if it does not answer."""
         try:
             client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
             return decode_uses(client.call(ListUses(_LISTED), readonly=True))

@@ -58,7 +58,7 @@ _MAX_PORT = 65535
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
-    """Who a process says that it is. Its proof in the handshake covers all of it."""
+    """The identity that a process claims. Its proof in the handshake covers all of it."""
 
     ensemble: Annotated[str, msgspec.Meta(min_length=1, max_length=_LONGEST_ENSEMBLE)]
     member: Member

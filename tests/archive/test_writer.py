@@ -1,4 +1,4 @@
-"""What a leader writes to the archive, and when. The bucket takes every link; tests/sim has one that fails."""
+"""A leader's writes to the archive, and their times. The bucket takes every link; tests/sim has one that fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an ensemble costs while nobody calls it, next to as many empty Ray actors. Linux only."""
+"""The cost of an ensemble while nobody calls it, next to as many empty Ray actors. Linux only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the status says about replicas that start or lag, and about members that are starved of CPU."""
+"""The status of replicas that start or lag, and of members that are starved of CPU."""
 
 from __future__ import annotations
 

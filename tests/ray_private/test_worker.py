@@ -1,4 +1,4 @@
-"""What is told of an ObjectRef's end, with and without the help of Ray's private names."""
+"""The notice of an ObjectRef's end, with and without the help of Ray's private names."""
 
 from __future__ import annotations
 
