@@ -383,9 +383,13 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     With an archive, ``shutdown`` returns once the archive has the whole state and has been released for another
     cluster. If that cannot be done within ``timeout_s``, ``shutdown`` raises ArchiveUnavailable or QuorumLost; nothing
     is lost, and it is safe to repeat. ``force=True`` stops the ensemble even then, **which loses what the archive
-    lacks**. If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold a
-    lock, a permit or a job, and a warning names them. It ends at a moment when they hold nothing. A process that
-    acquires something just then gets ``GrantLost``, and nobody else gets that grant before its lease has run out.
+    lacks**.
+
+    If a guest takes over, this cluster stays its client for as long as its processes hold a lock, a permit or a job,
+    and a warning names them. For their sake, ``shutdown`` waits up to half of ``timeout_s`` for a guest that is still
+    starting. The cluster ends at a moment when they hold nothing. A process that acquires something just then gets
+    ``GrantLost``, and nobody else gets that grant before its lease has run out. Without a guest, every holder loses
+    what it holds.
     """
     name = or_default(name)
     if (plan := _find_plan(name)) is not None:
@@ -400,7 +404,7 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     elif force:
         wishes.kill(plan)
     else:
-        wishes.stop(plan, time.monotonic() + timeout_s)
+        wishes.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
     if plan.rescued is not None:
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
         logger.warning(text, plan.name, plan.rescued)

@@ -10,7 +10,7 @@ There is one object for requests and one for answers, so the owner polls with a 
 time replace each other's requests, and ask again.
 
 A guest whose members are ready leaves an **offer** with their addresses. It is never taken back, since the owner hands
-over only to members that answer.
+over only to members that answer. An offer without members says that a cluster is about to start them.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def withdraw_request(bucket: Bucket) -> None:
 
 
 def offer(bucket: Bucket, run_id: str, guest: Successor) -> None:
-    """Tell a run that this guest is ready to take over from it. Safe to repeat. Raises ArchiveUnavailable."""
+    """Tell a run that this guest is to take over from it. Safe to repeat. Raises ArchiveUnavailable."""
     bucket.put(f"{_OFFERS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(guest)])
 
 

@@ -301,6 +301,15 @@ def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Pl
     return Place(place.cluster, place.wish, step.standing, run, owner)
 
 
+def host_after(place: Place, step: Step, seen: Seen) -> str:
+    """Return the id of the run whose guest the cluster is going to be because of this step; empty if there is none."""
+    if isinstance(step, Begin) and step.standing is Standing.GUEST and seen.last is not None:
+        return seen.last.owner.run_id
+    if isinstance(step, Release) and step.successor and place.standing is Standing.OWNER and _may_own(place, seen):
+        return step.successor.run_id
+    return ""
+
+
 def _may_own(place: Place, seen: Seen) -> bool:
     return place.wish not in (Wish.CALL, Wish.LEAVE) and not seen.is_drained
 

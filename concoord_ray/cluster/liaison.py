@@ -336,6 +336,8 @@ class Liaison:
                 successor = self._offer(run, look) if look.can_call_owner else Successor(place.cluster)
                 self._ask_at_s = _ask_for_hand_over(self._lookout.chain, look, successor)
             return _HURRIED_S
+        if owner := standing.host_after(place, step, look):
+            self._announce(owner)
         if isinstance(step, Begin):
             self._begin(run, step, look)
         elif isinstance(step, End):
@@ -396,6 +398,12 @@ class Liaison:
         with contextlib.suppress(ArchiveUnavailable):  # The leader reports that. A fenced run must still be removed.
             if lookout.doorkeeper.answer():
                 logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
+
+    def _announce(self, owner: str) -> None:
+        """Tell a run that this cluster is about to start a guest, so that a shutdown there can wait for it."""
+        from concoord_ray.archive.admission import offer  # noqa: PLC0415
+
+        offer(self._lookout.chain.bucket, owner, Successor(self._plan.first_run_id))
 
     def _offer(self, run: Run, look: Look) -> Successor:
         """Start the guest's members, and tell the owner where they are, unless that was done just now."""

@@ -48,11 +48,20 @@ def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | No
         await_nodes(name, config, size, until_s)  # The nodes that are still to come may have data.
 
 
-def find_ready_guest(plan: Plan) -> Successor | None:
-    """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
+def _find_offers(plan: Plan) -> list[Successor]:
     from concoord_ray.archive.admission import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
 
-    offers = find_offers(ownership.chain_of(plan).bucket, plan.run_id)
+    return find_offers(ownership.chain_of(plan).bucket, plan.run_id)
+
+
+def is_guest_starting(plan: Plan) -> bool:
+    """Return whether a cluster has told this run that it is starting members. Raises ArchiveUnavailable."""
+    return any(not each.members for each in _find_offers(plan))
+
+
+def find_ready_guest(plan: Plan) -> Successor | None:
+    """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
+    offers = _find_offers(plan)
     with ThreadPoolExecutor() as threads:
         answering = threads.map(lambda each: ownership.members_answer(each.members, plan.ensemble), offers)
         return next((each for each, answers in zip(offers, answering, strict=True) if answers), None)

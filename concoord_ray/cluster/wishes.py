@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from concoord_ray.archive.standing import Reason, Source, Standing, Wish
 from concoord_ray.cluster import actors, liaison, members, ownership, records
 from concoord_ray.cluster.attachment import detach
-from concoord_ray.cluster.lookout import find_ready_guest
+from concoord_ray.cluster.lookout import Look, Lookout, find_ready_guest, is_guest_starting
 from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.05
+_LOOK_AGAIN_S, _LIST_AGAIN_S = 0.05, 0.5
 _NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
 
 
@@ -126,10 +126,11 @@ def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
     )
 
 
-def stop(plan: Plan, until_s: float) -> None:
+def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
     """Stop a cluster's run in order. If it has an archive, its members go only once that has the whole state.
 
     If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold anything.
+    For their sake, it first waits up to ``guest_timeout_s`` for a guest whose members are starting.
 
     Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. The run then goes on serving, unless its
     release has begun. Safe to repeat.
@@ -141,7 +142,7 @@ def stop(plan: Plan, until_s: float) -> None:
         return
     if run.standing is Standing.OWNER:
         ownership.await_writer(run.plan, until_s, _NOT_STOPPED)
-        if find_ready_guest(run.plan) is None:
+        if not _await_guest(run, guest_timeout_s):
             detach(plan.name)  # The next cluster need not wait for this process's lease.
     before = _change_wish(plan, lambda *_: Wish.LEAVE) or Wish.STAND_BY
     try:
@@ -155,6 +156,24 @@ def stop(plan: Plan, until_s: float) -> None:
         members.sweep(plan.name)
     elif run.waits_for == Reason.HOLDERS:
         logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.hindrance)
+
+
+def _await_guest(run: Run, timeout_s: float) -> bool:
+    """Return whether a guest is ready to take over. Wait for one that is starting, if this cluster holds anything."""
+    plan, until_s, is_told = run.plan, time.monotonic() + timeout_s, False
+    look = Look(Lookout(plan.name, plan.config), run, until_s)
+    while True:
+        is_coming = time.monotonic() < until_s and is_guest_starting(plan)  # First, since it may get ready meanwhile.
+        if find_ready_guest(plan) is not None:
+            return True
+        if not (is_coming and look.holds_here):
+            if is_told:
+                logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
+            return False
+        if not is_told:
+            held, is_told = look.explain(Reason.HOLDERS, Wish.LEAVE), True
+            logger.warning("%r waits up to %.0f s for a guest that is starting. %s", plan.name, timeout_s, held)
+        time.sleep(_LIST_AGAIN_S)
 
 
 def _await_stop(plan: Plan, until_s: float) -> Run | None:

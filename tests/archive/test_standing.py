@@ -99,6 +99,24 @@ def test_a_drain_waits_for_holders_only_without_a_successor(wish: Wish, facts: d
     assert next_step(Place("blue", wish, Standing.OWNER), seen) == step
 
 
+@pytest.mark.parametrize(
+    ("wish", "part", "step", "host"),
+    [
+        (STAND_BY, Standing.OWNER, Release(GUEST), "guest"),
+        (Wish.LEAVE, Standing.OWNER, Release(GUEST), ""),
+        (STAND_BY, Standing.RELEASING, Release(GUEST), ""),
+        (STAND_BY, Standing.CLIENT, Begin(Standing.GUEST, "id", Secret.KEPT), "theirs"),
+        (CALL, Standing.CLIENT, Begin(Standing.CLIENT, "id", Secret.ASKED), ""),
+    ],
+)
+def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
+    wish: Wish, part: Standing, step: Any, host: str
+) -> None:
+    last = ChainLink(1, LinkKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
+    seen: Any = SimpleNamespace(last=last, is_drained=False)
+    assert standing.host_after(Place("blue", wish, part), step, seen) == host
+
+
 def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
     release = ChainLink(1, LinkKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
     seen: Any = SimpleNamespace(last=release, is_silent=True, successor_is_busy=True)

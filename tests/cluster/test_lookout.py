@@ -1,19 +1,27 @@
-"""A cluster that is shut down stays a client unless it knows that its processes hold nothing."""
+"""A cluster that is shut down stays a client unless it knows that its processes hold nothing.
+
+For their sake it also waits for a guest that is starting.
+"""
 
 from __future__ import annotations
 
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 import concoord_ray as concoord
+from concoord_ray.archive.admission import offer
+from concoord_ray.archive.link import Contact, Successor
 from concoord_ray.archive.standing import Reason, Wish
-from concoord_ray.cluster import lookout
+from concoord_ray.cluster import lookout, ownership, wishes
 from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.cluster.lookout import Look, Lookout
 from concoord_ray.cluster.records import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import QuorumLost
+from concoord_ray.paxos.messages import Member, Role
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
 
@@ -46,3 +54,22 @@ def test_a_cluster_may_hold_something_in_an_ensemble_that_does_not_answer(monkey
     monkeypatch.setattr(lookout, "decode_uses", Mock(side_effect=QuorumLost))
     assert look().holds_here
     assert look().explain(Reason.HOLDERS, Wish.LEAVE) == "Something may still be held: the ensemble does not answer."
+
+
+@pytest.mark.parametrize(
+    ("is_announced", "holds", "timeout_s", "is_awaited"),
+    [(True, True, 60, True), (False, True, 60, False), (True, False, 60, False), (True, True, 0, False)],
+)
+def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_held(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_announced: bool, holds: bool, timeout_s: float, is_awaited: bool
+) -> None:
+    concoord.init()
+    plan = replace(attachment_to("default").plan, config=Config(archive=tmp_path.as_uri()))
+    bucket = ownership.chain_of(plan).bucket
+    if is_announced:
+        offer(bucket, plan.run_id, Successor("green"))
+    ready = Successor("green", "guest", (Contact(Member(Role.REPLICA, 0, 1), "127.0.0.1", 1),))
+    monkeypatch.setattr(wishes, "time", Mock(monotonic=lambda: 0.0, sleep=lambda _: offer(bucket, plan.run_id, ready)))
+    monkeypatch.setattr(ownership, "members_answer", lambda members, _: bool(members))
+    monkeypatch.setattr(Look, "holds_here", holds)
+    assert wishes._await_guest(Run(plan), timeout_s) is is_awaited

@@ -23,7 +23,6 @@ from typing import Any, TypeVar
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.archive.standing import Reason, Standing
 from concoord_ray.cluster import actors, members, records
 from tests.integration.waiting import until
 
@@ -259,6 +258,11 @@ def drain(timeout_s: float) -> str:
     return text.getvalue()
 
 
+def shut_down_patiently() -> None:
+    """Under load, a guest's members have taken 40 s to start. Half of the timeout is for that."""
+    concoord.shutdown(timeout_s=1.5 * PATIENCE_S)
+
+
 def undo_drain() -> None:
     records.mark_drained(members.find_node(None), is_drained=False)
 
@@ -274,8 +278,3 @@ def has_run() -> bool:
 def has_members() -> bool:
     run = records.find_record("default").run
     return run is not None and bool(actors.running_members(run.plan))
-
-
-def is_ready_guest() -> bool:
-    run = records.find_record("default").run
-    return run is not None and (run.standing, run.waits_for) == (Standing.GUEST, Reason.SETTLED)

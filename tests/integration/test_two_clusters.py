@@ -76,11 +76,10 @@ def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, 
     blue(concoord.take_over)
     await_progress(blue)
     until(lambda: blue(sides.is_owner))
-    until(lambda: green(sides.is_ready_guest), sides.PATIENCE_S)
 
-    # A rollback. The cluster that is shut down stays a client until its holder has finished.
+    # A rollback, before the guest has started. The shutdown waits for it, and leaves a client until the holder is done.
     of_blue = blue(sides.end_load)
-    blue(concoord.shutdown)
+    blue(sides.shut_down_patiently)
     await_progress(green)
     until(lambda: green(sides.is_owner))
     assert green(sides.is_held, "of blue")
