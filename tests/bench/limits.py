@@ -181,11 +181,10 @@ class _Sessions(LeaderClient):
 def sessions() -> None:
     async def hold(clients: int, each: int, event: concoord.Event) -> None:
         event.is_set()  # This process learns the directory.
-        made = [
-            _Sessions(each, Call(cast("Any", event).concoord_reference()[1], "wait", "1", b"")) for _ in range(clients)
-        ]
-        for client in made:
-            await client.start()
+        wait, made = Call(cast("Any", event).concoord_reference()[1], "wait", "1", b""), []
+        for _ in range(clients):  # Each starts at once, because its wait for a leader is timed from its creation.
+            made.append(_Sessions(each, wait))
+            await made[-1].start()
             await asyncio.sleep(0.005)
         await asyncio.sleep(600)
 
@@ -198,7 +197,7 @@ def sessions() -> None:
         until(lambda: not concoord.ps().n_waiting)
 
     counter, event = concoord.Counter.remote(), concoord.Event.options(name="never").remote()
-    for clients, each in ((100, 1), (100, 10), (100, 100)):
+    for clients, each in ((100, 1), (1000, 1), (100, 10), (100, 100)):
         measure(clients, each)
 
 
