@@ -70,7 +70,8 @@ lint: $(DEV)
 coverage: $(DEV)
 	$(PINNED) $(PIP) --editable '.[mutants]'
 	$(BIN)/coverage erase
-	$(LOOPBACK) $(BIN)/coverage run -m pytest -p tests.support.executor_coverage -m "not (ray or slow)" $(ARGS); \
+	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/coverage run -m pytest -p tests.support.coverage_plugin \
+	  -m "not (ray or slow)" -n 2 --dist loadgroup $(ARGS); \
 	  status=$$?; $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
 
 mutants: $(DEV)

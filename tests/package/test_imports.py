@@ -16,6 +16,7 @@ def loaded_by(*modules: str) -> set[str]:
     """Import modules of the package in a new process, and return the names of all modules that it has then."""
     program = f"import sys, {', '.join(f'concoord_ray.{module}' for module in modules)}; print(*sys.modules)"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment.pop("COVERAGE_PROCESS_CONFIG", None)  # With it, the process would load the modules of coverage.py too.
     return set(subprocess.check_output([sys.executable, "-c", program], env=environment, text=True, timeout=60).split())
 
 

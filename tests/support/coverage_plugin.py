@@ -1,16 +1,28 @@
-"""A plugin of pytest for ``make coverage``: executors end by SIGKILL, so they must save their coverage as they go."""
+"""A plugin of pytest for ``make coverage``, which keeps measurements from getting lost."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import coverage
+import pytest
 
 from concoord_ray.roles import executor_process
 
 
+@pytest.fixture(autouse=True)
+def _keep_measuring() -> Iterator[None]:
+    """Put the tracer back after a test that has replaced it, or no later test would count."""
+    tracer = sys.gettrace()
+    yield
+    if sys.gettrace() is not tracer:
+        sys.settrace(tracer)
+
+
 def pytest_configure() -> None:
+    """Have executors save their coverage as they go, because they end by SIGKILL."""
     vars(executor_process)["_PROGRAM"] = executor_process._PROGRAM.replace(
         "main(int", f"import {__name__} as plugin; plugin.save_before_each_request(); main(int"
     )
