@@ -301,7 +301,7 @@ def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Pl
     return Place(place.cluster, place.wish, step.standing, run, owner)
 
 
-def host_after(place: Place, step: Step, seen: Seen) -> str:
+def owner_to_join(place: Place, step: Step, seen: Seen) -> str:
     """Return the id of the run whose guest the cluster is going to be because of this step; empty if there is none."""
     if isinstance(step, Begin) and step.standing is Standing.GUEST and seen.last is not None:
         return seen.last.owner.run_id

@@ -336,7 +336,7 @@ class Liaison:
                 successor = self._offer(run, look) if look.can_call_owner else Successor(place.cluster)
                 self._ask_at_s = _ask_for_hand_over(self._lookout.chain, look, successor)
             return _HURRIED_S
-        if owner := standing.host_after(place, step, look):
+        if owner := standing.owner_to_join(place, step, look):
             self._announce(owner)
         if isinstance(step, Begin):
             self._begin(run, step, look)

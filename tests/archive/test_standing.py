@@ -100,7 +100,7 @@ def test_a_drain_waits_for_holders_only_without_a_successor(wish: Wish, facts: d
 
 
 @pytest.mark.parametrize(
-    ("wish", "part", "step", "host"),
+    ("wish", "part", "step", "owner"),
     [
         (STAND_BY, Standing.OWNER, Release(GUEST), "guest"),
         (Wish.LEAVE, Standing.OWNER, Release(GUEST), ""),
@@ -110,11 +110,11 @@ def test_a_drain_waits_for_holders_only_without_a_successor(wish: Wish, facts: d
     ],
 )
 def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
-    wish: Wish, part: Standing, step: Any, host: str
+    wish: Wish, part: Standing, step: Any, owner: str
 ) -> None:
     last = ChainLink(1, LinkKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
-    assert standing.host_after(Place("blue", wish, part), step, seen) == host
+    assert standing.owner_to_join(Place("blue", wish, part), step, seen) == owner
 
 
 def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
