@@ -134,6 +134,8 @@ class CallTimeout(ConcoordError, TimeoutError):
 class IdempotencyError(ConcoordError):
     """The idempotency key was used for another method or other arguments, or the method cannot have a key.
 
+    A release also raises this error if its key is used up while its caller holds a grant, which then stays held.
+
     A retry fails in the same way. The call was not executed, unless the message says that its changes remain.
     """
 

@@ -18,6 +18,7 @@ from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import keep_release
 from concoord_ray.protocol.commands import FIRST_EDITION, REFUSED, Call, CallKey, MethodFlag, Outcome
+from concoord_ray.protocol.owners import Owner
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
@@ -49,10 +50,12 @@ class KeyedCalls:
         state, config = self._calls.state, self._config
         state.keys.expire(state.time_ns, config.idempotency_ttl_s)
         used = state.keys.find(command.object_id, key.text)
-        if used is not None:
-            return self._answer_again(used, command, key)
         info = state.objects.info(command.object_id)
         flags = None if info is None else info.methods.get(command.method)
+        if used is not None:
+            if self._would_leave_held(session, command, flags or 0):
+                return _still_held(command.method, key)
+            return self._answer_again(used, command, key)
         if flags is None:  # There is no such object, or no such method, and the answer says so.
             return self.read(session, seq, command)
         if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
@@ -79,6 +82,22 @@ class KeyedCalls:
         if answer.outcome is not REFUSED and not is_declined:
             self._store(command, key, answer)
         return answer
+
+    def _would_leave_held(self, session: Session, command: Call, flags: int) -> bool:
+        """Return whether a call is a release whose caller holds a grant in the object's group.
+
+        A retried task acquires again before it repeats its release. That release is meant for the new grant, so the
+        stored answer would be false. A call with a receipt names its grant, and leaves no such doubt.
+        """
+        state = self._calls.state
+        group = state.objects.group(command.object_id)
+        is_release = flags & MethodFlag.GIVES_BACK and not flags & MethodFlag.BY_RECEIPT
+        if not is_release or group is None or state.edition == FIRST_EDITION:
+            return False
+        scope = Owner(session.id, command.owner).scope
+        if group.frozen is not None:
+            return any(holder == scope for holder, _ in group.frozen.holdings)
+        return any(map(group.has, session.holdings.get(scope, ())))
 
     def _woken(self, call: WaitingKey, answer: Answer) -> None:
         """Answer a call that has waited with a key, without grants, so that cancelling the call undoes nothing."""
@@ -154,6 +173,16 @@ class KeyedCalls:
             result = _not_with_key(command.method, "took something for its caller, which was given back", "takes")
         answer = self._finish(session, seq, command.object_id, command.method, result) or session.answers[seq]
         return Answer(answer.outcome, answer.payload)
+
+
+def _still_held(method: str, key: CallKey) -> Answer:
+    """Return the refusal of a release whose key is used up, and whose caller still holds a grant."""
+    text = (
+        f"The idempotency key {key.text!r} was used by an earlier call, so this call of {method} was not executed. But "
+        f"this process or Ray task holds a grant of the object, or of one that is linked with it, and that grant stays "
+        f"held. Release without a key what you have acquired yourself."
+    )
+    return refuse(IdempotencyError(text))
 
 
 def _not_with_key(method: str, what: str, decorator: str) -> Answer:

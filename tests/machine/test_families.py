@@ -149,10 +149,9 @@ def test_a_holder_whose_ttl_is_over_cannot_release_the_next_holder(log: JudgedLo
 def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, client: Client) -> None:
     locks = family(client, Lock)
     release = replace(of_key(locks, 1, "release"), key=CallKey("once", b""))
-    for _ in range(2):
-        ask(client, locks, 1, "acquire")
+    ask(client, locks, 1, "acquire")
+    for _ in range(2):  # Without its key, the second call would find the lock unlocked, and raise.
         result(client.ask(release))
-    ask(client, locks, 1, "release")  # The second release was not executed.
     log.pass_time(24 * 3600)
     assert names(log) == ["all"]
 

@@ -14,7 +14,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Quarantined, ShutDown
 from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Counter, Lock, PriorityQueue, Queue, WorkQueue
+from concoord_ray.objects import Condition, Counter, Lock, PriorityQueue, Queue, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Batch, Call, CallKey, Cancel, CloseSession, Delete, Resume, Verdict
 from concoord_ray.runtime.methods import readonly
@@ -182,6 +182,38 @@ def test_an_unmarked_method_cannot_take_a_lock_for_its_caller() -> None:
     for client in (first, second):
         assert type(error(client.ask(keyed("a", till, "enter")))) is IdempotencyError
     assert result(second.ask(keyed("b", till, "ring_locked"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("cls", "take", "give_back"),
+    [
+        *((cls, "acquire", "release") for cls in (Lock, RLock, Condition, Semaphore)),
+        (RWLock, "acquire_read", "release_read"),
+    ],
+)
+def test_a_repeated_release_is_refused_while_its_caller_holds_a_grant(cls: type, take: str, give_back: str) -> None:
+    """The second run of a task has acquired again. With the stored answer, it would keep its grant unawares."""
+    log = AlwaysRestoredLog()
+    first, second = log.open(), log.open()
+    lock, unrelated = first.create(cls), first.create(Lock)
+    release = keyed("a", lock, give_back)
+    first.call(lock, take)
+    first.call(unrelated, "acquire")
+    result(first.ask(release))
+    second.call(lock, take)
+    assert refused(second.ask(release)) == "IdempotencyError"
+    assert result(first.ask(release)) is None
+    assert len(first.call(lock, "inspect").holders) == 1
+    second.call(lock, give_back)
+    assert result(second.ask(release)) is None
+
+
+def test_an_ack_can_be_repeated_while_its_caller_has_other_deliveries() -> None:
+    client = Log().open()
+    jobs = client.create(WorkQueue)
+    client.call(jobs, "put_many", [1, 2])
+    ack = keyed("a", jobs, "ack", client.call(jobs, "receive_many", 2)[0].receipt)
+    assert [result(client.ask(ack)) for _ in range(2)] == [True, True]
 
 
 def test_cancelling_an_executed_call_undoes_nothing() -> None:

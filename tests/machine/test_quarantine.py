@@ -444,6 +444,15 @@ def test_a_release_with_a_key_is_made_once(log: JudgedLog, client: Client, is_ke
     assert [client.call(permits, "acquire", False) for _ in range(2)] == [True, False]
 
 
+def test_a_repeated_release_is_refused_while_its_caller_holds_a_frozen_lock(log: JudgedLog, client: Client) -> None:
+    lock = client.create(Lock)
+    release = replace(calling(lock, "release"), key=CallKey("once", b""))
+    for command in (calling(lock, "acquire"), release, calling(lock, "acquire")):
+        result(client.ask(command))
+    log.blame(lock, kind=FaultKind.HOOK)
+    assert refused(client.ask(release)) == "IdempotencyError"
+
+
 # Values that cannot be pickled.
 
 
