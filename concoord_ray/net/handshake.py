@@ -42,7 +42,7 @@ from concoord_ray.paxos.messages import Member
 
 
 #: Increase it with every change to frames, handshake or messages: peers of different versions refuse each other.
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 #: The version of release 0.1.0.
 FIRST_PROTOCOL = 1
 #: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same

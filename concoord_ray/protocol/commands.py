@@ -30,8 +30,8 @@ BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``Verdict.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the verdict.
 OUTSIDE_LOG = -1
 #: The editions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
-#: log as it was executed. ``FIRST_EDITION`` is that of release 0.1.0.
-FIRST_EDITION, EDITION = 1, 2
+#: log as it was executed. ``FIRST_EDITION`` is that of release 0.1.0, and ``SECOND_EDITION`` that of 0.2.0.
+FIRST_EDITION, SECOND_EDITION, EDITION = 1, 2, 3
 ENTROPY_BYTES = 32
 
 
