@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import operator
+import pickle
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
@@ -18,6 +19,7 @@ from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.history import Watchable
 from concoord_ray.pickling.sealed import for_reader, opened
+from concoord_ray.pickling.values import builtin_pickle
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
@@ -319,6 +321,23 @@ class Map(Watchable[K, V], KeepsTimes):
         return True
 
     @method
+    def alter_and_get(self, key: K, function: Callable[[V], V], default: V | None = None) -> V:
+        """Set the value of ``key`` to ``function(value)``, and return it. A missing key has the value ``default``.
+
+        The function runs on every replica, and must be deterministic like a method. It gets a copy of the value, so
+        nothing changes if it raises. Unlike other writes, this one leaves the item's time to live as it is.
+        """
+        if not callable(function):
+            raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
+        old = _copy(opened(self._items[key] if self._has(key) else default))
+        new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
+        until = self._expiry.get(key) if self._has(key) else None
+        self._write(key, new, None)
+        if until is not None:
+            self._expiry[key] = until
+        return cast("V", new)
+
+    @method
     def set_ttl(self, key: K, ttl: float | None) -> bool:
         """Set an item's time to live, counted from now. Return False if ``key`` is missing."""
         ttl = _checked_ttl(ttl)
@@ -530,6 +549,12 @@ class Set(ShippedContainer, Generic[K]):
 def _now() -> float:
     """Return the time in seconds on the clock by which items expire."""
     return current().effects.expiry_time_ns / 1e9
+
+
+def _copy(value: Any) -> Any:
+    """Return a deep copy of a value. For builtin types, pickle makes it many times faster than ``copy`` does."""
+    data = builtin_pickle(value)
+    return current().effects.copy(current().object_id, value) if data is None else pickle.loads(data)
 
 
 def _checked_ttl(ttl: float | None) -> float | None:

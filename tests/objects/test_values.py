@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
 
 import pytest
@@ -97,6 +98,27 @@ def test_an_atomic_reference_is_changed_by_a_function() -> None:
     assert story.call("a", "get_and_alter", lambda value: (*value, 3)) == (1, 2)
     assert story.call("a", "apply", len) == 3
     assert Story(AtomicReference).read("get") is None
+
+
+def test_a_function_alters_an_item_of_a_map_and_leaves_its_time_to_live() -> None:
+    story = Story(Map, {"brief": 5}, ttl=10)
+    assert [story.call("x", "alter_and_get", "new", lambda n: n + 1, 0) for _ in range(2)] == [1, 2]
+    story.passes(9)
+    assert story.call("x", "alter_and_get", "brief", abs) == 5
+    story.passes(1)
+    assert story.call("x", "alter_and_get", "brief", repr) == "None"
+    story.passes(60)
+    assert story.read("items") == [("new", 2), ("brief", "None")]
+
+
+@pytest.mark.parametrize("kind", [list, deque])
+def test_a_function_changes_neither_the_history_of_a_map_nor_an_item_that_it_fails_on(kind: Any) -> None:
+    story = Story(Map, {"a": kind([1]), "b": None})
+    story.call("x", "version")
+    for bad in (1, lambda items: items.append(9) + 1, lambda items: (each for each in items)):
+        assert story.does("x", "alter_and_get", "a", bad, []) == {"x": TypeError}
+    story.call("x", "alter_and_get", "a", lambda items: items.append(2) or items)
+    assert [each.value for each in story.call("x", "changes", 0)] == [kind([1]), None, kind([1, 2])]
 
 
 def test_a_map_has_the_methods_of_dict() -> None:
