@@ -375,3 +375,18 @@ def test_an_array_arrives_writable(order: Any) -> None:
     array.flags.writeable = False
     got = concoord.AtomicReference.remote(array).get()
     assert (got.tolist(), got.flags.writeable) == (array.tolist(), True)
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_a_read_that_changes_an_array_changes_only_its_copy() -> None:
+    class Clearing:
+        def __eq__(self, array: Any) -> bool:
+            array.fill(0)
+            return False
+
+        __hash__ = None  # type: ignore[assignment]
+        __array_ufunc__ = None  # So NumPy leaves the comparison to this class.
+
+    arrays = concoord.Map.remote({"a": np.ones(3)})
+    assert arrays.contains_value(Clearing()) is False
+    assert arrays["a"].tolist() == [1, 1, 1]
