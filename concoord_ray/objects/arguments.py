@@ -118,14 +118,16 @@ def at_least_one(n: int) -> int:
     return n
 
 
-def newer_keywords(*names: str) -> Callable[[_F], _F]:
-    """Mark keyword arguments that the first edition lacks. A call in its log that has one is refused again."""
+def newer_keywords(*names: str, after: int = FIRST_EDITION) -> Callable[[_F], _F]:
+    """Mark parameters that were added after an edition. A call in an older log that gives one is refused again."""
 
     def mark(function: _F) -> _F:
+        positional = function.__code__.co_varnames[: function.__code__.co_argcount]
+
         @functools.wraps(function)
         def checked(*args: Any, **kwargs: Any) -> Any:
-            if kwargs and (call := executing()) is not None and call.effects.edition == FIRST_EDITION:
-                for name in filter(names.__contains__, kwargs):
+            if (call := executing()) is not None and call.effects.edition <= after:
+                for name in filter(names.__contains__, (*positional[: len(args)], *kwargs)):
                     raise TypeError(f"{function.__qualname__}() got an unexpected keyword argument {name!r}")
             return function(*args, **kwargs)
 

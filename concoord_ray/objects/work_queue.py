@@ -3,14 +3,15 @@
 Invariants:
 
 - An item that was put is in exactly one of four places: ready, delayed, in flight, or among the dead letters. It leaves
-  the queue only by ``ack``, ``remove``, ``discard_dead_letters``, an immediate shutdown, or the cancellation of its
-  ``put``.
+  the queue only by ``ack``, ``remove``, ``purge``, ``discard_dead_letters``, an immediate shutdown, or the cancellation
+  of its ``put``.
 - A receipt names one delivery, and is never used again in the ensemble. So a late ``ack`` or ``nack`` cannot affect a
   later delivery of the same item, or an item of another queue.
 - No ``receive`` waits while an item is ready. The first waiting ``put`` needs more room than the queue has.
 
 An item whose attempt has failed waits, and then goes behind the others of its priority, so that it does not hold them
-up. The item of a cancelled ``receive`` or of a ``release`` goes before them, and that attempt does not count.
+up. The item of a cancelled ``receive`` or of a ``release`` goes before them, and that attempt does not count. Nor
+does it if the ``release`` has a delay, after which the item goes behind the others.
 
 In the first edition of the rules, ids count from 1, ``put`` returns None, retries do not wait, and ``done`` is not
 counted.
@@ -25,7 +26,7 @@ from collections.abc import Collection, Iterable
 from itertools import islice, takewhile
 from queue import Empty, Full
 from types import EllipsisType
-from typing import Any, Generic, NamedTuple, cast
+from typing import Any, Generic, Literal, NamedTuple, cast
 
 from typing_extensions import Self, TypeVar, override
 
@@ -41,7 +42,7 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.protocol.carried import carried
-from concoord_ray.protocol.commands import FIRST_EDITION, Shape
+from concoord_ray.protocol.commands import FIRST_EDITION, SECOND_EDITION, Shape
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
@@ -213,7 +214,7 @@ def _token_of(receipt: str) -> int:
     return int(receipt.rpartition("/")[2])
 
 
-@stored("WorkQueue", version=2)
+@stored("WorkQueue", version=3)
 @stores(item=Shape.WHOLE, items=Shape.EACH)
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A queue that keeps each item until a consumer acknowledges it.
@@ -257,6 +258,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         #: their receiver's scope, and then by item id, except for those of detached deliveries.
         self._in_flight: dict[str, _WorkItem] = {}
         self._by_scope: dict[Scope, dict[int, _WorkItem]] = {}
+        #: The receipts of the delivered items, by item id.
+        self._receipts: dict[int, str] = {}
         #: The items that each alarm is for, by id. The items of one call share an alarm.
         self._by_alarm: dict[Alarm, dict[int, _WorkItem]] = {}
         self._is_shut_down = False
@@ -277,6 +280,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         if isinstance(attributes["_ready"], OrderedDict):  # Version 1.
             self._ready, self._acknowledged = _ReadyItems(attributes["_ready"]), 0
             self._retry_delay_s, self._max_retry_delay_s = _RETRY_DELAY_S, _MAX_RETRY_DELAY_S
+        if "_receipts" not in attributes:  # Versions 1 and 2. Their items may not be unpickled yet.
+            self._receipts = {int(receipt.partition("/")[0]): receipt for receipt in self._in_flight}
 
     def __repr__(self) -> str:
         return (
@@ -378,6 +383,18 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item is not None
 
     @method
+    def purge(self) -> int:
+        """Remove all items that are ready or delayed, and return how many. Deliveries and dead letters stay.
+
+        Puts that wait for room then go on. A retry is safe with an idempotency key; without, it removes newer items.
+        """
+        current().effects.changing()
+        count = self._size()
+        self._drop_waiting()
+        self._serve()
+        return count
+
+    @method
     @blocking
     def join(self) -> None:
         """Wait until every item is acknowledged or a dead letter. ``join.options(timeout=...)`` limits the wait."""
@@ -395,10 +412,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self._is_shut_down = True
         if immediate:
             self._is_drained = True
-            for item in self._delayed.values():
-                self._clear_alarm(item)
-            self._delayed.clear()
-            self._ready = _ReadyItems()
+            self._drop_waiting()
         while (putter := self._putters.pop()) is not None:
             self._putters.wake(putter, Raised(no_more_puts()))
         self._serve()
@@ -409,7 +423,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @takes
     @newer_keywords("detach")
     def receive(self, timeout: float | None = None, *, detach: bool = False) -> Delivery[T]:
-        """Wait for the next item, and return its delivery. Finish the delivery by ``ack``, ``nack`` or ``release``.
+        """Wait for the next item, and return its delivery. Finish that by ``ack``, ``nack``, ``reject`` or ``release``.
 
         With ``detach``, the delivery outlives the caller's process or Ray task, so that another one can finish it. It
         lasts until its visibility timeout; ValueError is raised if the queue has none.
@@ -498,15 +512,31 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @gives_back
     @by_receipt
-    def release(self, delivery: Delivery[T] | str) -> bool:
-        """Hand back a delivery whose job has not begun, as a worker does that stops. Any process may call this.
+    def reject(self, delivery: Delivery[T] | str, reason: str = "") -> bool:
+        """Give up a job that can never succeed: its item becomes a dead letter at once. Any process may call this.
 
-        The item is ready at once, at the front of the queue, and has used up no attempt. Return False, and change
-        nothing, if the delivery is over. So a retry is safe.
+        Return False, and change nothing, if the delivery is over. So a retry is safe.
         """
-        item = self._find(delivery)
+        item, reason = self._find(delivery), str(reason)[:REASON_CHARACTERS]
         if item is not None:
-            self._hand_back(item, behind_older=True)
+            self._end_delivery(item)
+            self._add_dead(item, reason)
+            self._serve()
+        return item is not None
+
+    @method
+    @gives_back
+    @by_receipt
+    @newer_keywords("delay", after=SECOND_EDITION)
+    def release(self, delivery: Delivery[T] | str, delay: float = 0) -> bool:
+        """Hand back a delivery whose job has not begun, so that it uses up no attempt. Any process may call this.
+
+        The item is ready at once, at the front of the queue. With a ``delay`` it waits for that many seconds instead,
+        and then goes to the end. Return False, and change nothing, if the delivery is over. So a retry is safe.
+        """
+        item, delay_s = self._find(delivery), duration_s(delay, "delay")
+        if item is not None:
+            self._hand_back(item, delay_s, behind_older=True)
             self._serve()
         return item is not None
 
@@ -529,7 +559,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @readonly
     def dead_letters(self, n: int | None = None) -> list[DeadLetter[T]]:
-        """Return the items that have used up their attempts, the oldest first: all of them, or at most ``n``.
+        """Return the items that were rejected or have used up their attempts, the oldest first: all, or at most ``n``.
 
         They stay in the queue until ``redrive`` or ``discard_dead_letters`` is called.
         """
@@ -556,7 +586,21 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """Delete dead letters, and return how many. ``letters`` are dead letters or their ids; the default is all."""
         return len(self._take_dead(letters))
 
-    # Sizes.
+    # States and sizes.
+
+    @method
+    @readonly
+    def state(self, id: int) -> Literal["ready", "delayed", "in_flight", "dead"] | None:  # noqa: A002
+        """Return where an item is, by the id that ``put`` returned. None means that it is not in the queue.
+
+        The queue does not remember whether such an item was acknowledged, was removed, or never existed.
+        """
+        item_id = whole_number(id, "id")
+        if self._waiting(item_id) is not None:
+            return "delayed" if item_id in self._delayed else "ready"
+        if item_id in self._receipts:
+            return "in_flight"
+        return "dead" if item_id in self._dead else None
 
     @method
     @readonly
@@ -726,6 +770,12 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._ready.remove(item)
         self._clear_alarm(item)
 
+    def _drop_waiting(self) -> None:
+        for item in self._delayed.values():
+            self._clear_alarm(item)
+        self._delayed.clear()
+        self._ready = _ReadyItems()
+
     def _take_dead(self, letters: Iterable[DeadLetter[T] | int] | None) -> list[DeadLetter[T]]:
         """Remove and return the dead letters in ``letters``, or all if it is None. Unknown ids are skipped."""
         given = self._dead if letters is None else letters
@@ -760,7 +810,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             item.held = held
             item.attempts += 1
             delivery = Delivery(item.value, item.id, item.attempts, item.receipt)
-            self._in_flight[delivery.receipt] = item
+            self._in_flight[delivery.receipt], self._receipts[item.id] = item, delivery.receipt
             deliveries.append(delivery)
         if self._visibility_timeout_s is not None:
             self._set_alarm(items, self._visibility_timeout_s)
@@ -788,7 +838,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         assert item.held is not None
         effects, scope = current().effects, item.held.owner.scope
         effects.released(item.held.since_ns)
-        del self._in_flight[item.receipt]
+        del self._in_flight[self._receipts.pop(item.id)]
         of_scope = self._by_scope.get(scope, {})
         if of_scope.pop(item.id, None) is not None and not of_scope:
             del self._by_scope[scope]
@@ -803,11 +853,15 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._taken_back.add(item.receipt, reason)
         self._fail(items, reason, others_may_be_dead=others_may_be_dead)
 
-    def _hand_back(self, item: _WorkItem, *, behind_older: bool) -> None:
-        """End a delivery whose job has not begun. Its attempt does not count, and its item goes to the front."""
+    def _hand_back(self, item: _WorkItem, delay_s: float = 0, *, behind_older: bool) -> None:
+        """End a delivery whose job has not begun. Its attempt does not count. Without a delay it goes to the front."""
         self._end_delivery(item)
         item.attempts -= 1
-        if not self._is_drained:
+        if self._is_drained:
+            return
+        if delay_s:
+            self._enqueue([item], delay_s)
+        else:
             self._ready.prepend(item, behind_older=behind_older)
 
     def _interrupt(self, item: _WorkItem, cause: str) -> None:
@@ -834,13 +888,16 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         for item in items:
             self._end_delivery(item)
             if self._max_attempts is not None and item.attempts >= self._max_attempts:
-                self._dead[item.id] = DeadLetter(item.value, item.id, item.attempts, reason, item.priority)
+                self._add_dead(item, reason)
             elif not self._is_drained:
                 wait_s = self._retry_wait_s(item.attempts, jitter) if delay_s is None else delay_s
                 least_s = _ENDING_TOGETHER_S if others_may_be_dead and item.attempts > 1 else 0.0
                 by_delay.setdefault(max(wait_s, least_s), []).append(item)
         for wait_s, retried in by_delay.items():
             self._enqueue(retried, wait_s)
+
+    def _add_dead(self, item: _WorkItem, reason: str) -> None:
+        self._dead[item.id] = DeadLetter(item.value, item.id, item.attempts, reason, item.priority)
 
     def _retry_wait_s(self, attempts: int, jitter: float) -> float:
         """Return how long an item waits after this many failed attempts. ``jitter`` is between 0 and 1."""

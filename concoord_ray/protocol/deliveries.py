@@ -28,7 +28,7 @@ class Delivery(Generic[T_co]):
     id: int
     #: 1 when the item is delivered for the first time, then 2, and so on.
     attempt: int
-    #: Names this one delivery. ``ack``, ``nack``, ``release`` and ``extend`` accept it in place of the delivery.
+    #: Names this one delivery. ``ack``, ``extend`` and the like accept it in place of the delivery.
     receipt: str
 
 
@@ -43,7 +43,7 @@ def receipt_of(value: Any) -> Any:
 @carries("item")
 @dataclass(frozen=True)
 class DeadLetter(Generic[T_co]):
-    """An item of a ``WorkQueue`` that has used up its attempts."""
+    """An item of a ``WorkQueue`` that was rejected, or has used up its attempts."""
 
     #: Reading it raises UnreadableValue if this process cannot unpickle the item.
     item: T_co = field(hash=False)

@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import WorkQueue
-from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, GENERATION_SHIFT, Batch, CallKey
+from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, GENERATION_SHIFT, SECOND_EDITION, Batch, CallKey
 from tests.machine.log import Handle, calling, error, result
 from tests.objects.calls import RestoredStory, Story
 
@@ -212,13 +212,15 @@ def test_receive_waits_after_shutdown_until_all_work_is_finished() -> None:
 
 def test_an_immediate_shutdown_drops_the_items_that_wait_or_come_back() -> None:
     story = Story(WorkQueue)
-    story.call("p", "put_many", "abc")
-    story.call("p", "put", "d", 5)
+    story.call("p", "put_many", "abcd")
+    story.call("p", "put", "e", 5)
+    postponed = story.call("c", "receive")
     story.call("dead", "receive")
     story.does("cancelled", "receive")
     story.does("j", "join")
     assert story.does("x", "shutdown", immediate=True) == {"x": None}
     assert story.does("c", "receive") == story.does("c", "redrive") == {"c": ShutDown}
+    assert story.call("c", "release", postponed, 5) is True
     assert [story.cancel("cancelled"), story.end("dead")] == [{}, {"j": None}]
     assert (story.read("qsize"), story.log.applied.next_deadline_ns) == (0, None)
 
@@ -242,6 +244,10 @@ def test_a_call_with_a_bad_argument_changes_nothing() -> None:
         (TypeError, "extend", delivery, None),
         (ValueError, "put", "b", float("inf")),
         (ValueError, "nack", delivery, -1),
+        (ValueError, "release", delivery, float("nan")),
+        (TypeError, "release", delivery, "30"),
+        (TypeError, "reject", delivery.id),
+        (TypeError, "state", delivery),
         (TypeError, "remove", delivery),
         (ValueError, "receive", -1),
         (ValueError, "receive_many", 0),
@@ -291,6 +297,16 @@ def test_retry_delays_double_up_to_their_limit_and_differ_between_items() -> Non
     assert waits_s(story, 2) == [1, 1]
 
 
+def test_the_retry_delay_stays_at_its_limit_after_any_number_of_attempts() -> None:
+    story = Story(WorkQueue, max_attempts=None, max_retry_delay=30)
+    story.call("p", "put", "a")
+    delivery = story.call("c", "receive")
+    for machine in story.log.machines:
+        machine.objects.instances()[0][1]._in_flight[delivery.receipt].attempts = 10**6
+    story.call("c", "nack", delivery)
+    assert (story.waits_for(19), drain(story), story.waits_for(11), drain(story)) == ({}, [], {}, [("a", 10**6 + 1)])
+
+
 @pytest.mark.parametrize("failure", ["nack", "end", "timeout"])
 def test_with_the_defaults_a_job_outlasts_an_outage_of_a_minute(failure: str) -> None:
     story = Story(WorkQueue, visibility_timeout=0.25)
@@ -313,6 +329,26 @@ def test_released_items_come_first_in_their_order_and_have_used_no_attempt() -> 
         prefetched = story.call("c", "receive_many", 3)
         assert [story.call("c", "release", prefetched[index]) for index in (*order, 0)] == [True, True, True, False]
     assert drain(story) == [("a", 1), ("b", 1), ("c", 1), ("d", 1)]
+
+
+def test_a_postponed_item_goes_behind_the_others_and_the_last_rejection_ends_a_join() -> None:
+    story = Story(WorkQueue, max_attempts=1)
+    story.call("p", "put_many", "ab")
+    story.call("c", "release", story.call("c", "receive"), delay=30)
+    story.waits_for(30)
+    b, a = story.call("c", "receive_many", 2)
+    assert story.does("j", "join") == {}
+    assert (story.does("c", "reject", b), story.does("c", "reject", a, "no")) == ({"c": True}, {"c": True, "j": None})
+    assert story.read("dead_letters") == [DeadLetter("b", b.id, 1, ""), DeadLetter("a", a.id, 1, "no")]
+
+
+def test_a_log_of_the_second_edition_has_no_release_with_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.machine.log.EDITION", SECOND_EDITION)
+    story = Story(WorkQueue)
+    story.call("p", "put", "a")
+    delivery = story.call("c", "receive")
+    assert story.does("c", "release", delivery, 0) == story.does("c", "release", delivery, delay=5) == {"c": TypeError}
+    assert story.call("c", "release", delivery) is True
 
 
 def test_a_job_that_is_always_interrupted_holds_up_no_other_and_becomes_a_dead_letter() -> None:
@@ -431,6 +467,7 @@ def test_a_method_can_acknowledge_and_have_its_effect_in_one_step() -> None:
 # Random calls, compared with a model.
 
 ATTEMPTS, VISIBILITY_S, RETRY_S = 2, 3, 1
+STATES = {"ready": "ready", "delayed": "delayed", "out": "in_flight", "dead": "dead"}
 
 
 @dataclass
@@ -474,6 +511,8 @@ class Model:
         counts = tuple(len(self.having(state)) for state in ("ready", "delayed", "out", "dead", "done"))
         assert astuple(self.story.read("stats")) == counts
         assert {each.id for each in self.story.read("dead_letters")} == {job.id for job in self.having("dead")}
+        for job in self.rng.sample(self.jobs[-9:], min(len(self.jobs), 1)):
+            assert self.story.call("x", "state", job.id) == STATES.get(job.state)
 
     def admit(self) -> None:
         """Add the jobs of the waiting puts, in order, until one does not fit. The real queue must have done so."""
@@ -548,8 +587,19 @@ class Model:
             self.fail(job, RETRY_S if delay_s is None else delay_s)
 
     def release(self) -> None:
-        if job := self._settle("release"):
-            job.state, job.attempts = "ready", job.attempts - 1
+        delay_s = self.rng.choice((0, 2))
+        if job := self._settle("release", delay_s):
+            self.enqueue(job, delay_s)
+            job.attempts -= 1
+
+    def reject(self) -> None:
+        if job := self._settle("reject"):
+            job.state = "dead"
+
+    def purge(self) -> None:
+        assert self.does("x", "purge") == len(self.having("ready", "delayed"))
+        for job in self.having("ready", "delayed"):
+            job.state = "removed"
 
     def extend(self) -> None:
         seconds = self.rng.randint(1, 4)
@@ -599,7 +649,8 @@ class Model:
         return job if is_current else None
 
 
-EVERYTHING = "put receive " * 3 + "cancel_put ack nack release extend undo_put remove end wait redrive configure"
+EVERYTHING = "put receive " * 4 + "ack nack release release reject extend end wait wait "
+EVERYTHING += "cancel_put undo_put remove purge redrive configure"
 #: Among all steps it is rare that several puts wait, and that there is room for some of them.
 NEARLY_FULL = "put put put cancel_put cancel_put undo_put remove remove receive"
 

@@ -128,7 +128,7 @@ class NothingIsLeftHeld:
 
 
 class EveryJobIsDoneOnce:
-    """Every job that was put into the work queue is acknowledged or removed once, or is dead or ready at the end.
+    """Every job that was put into the work queue is acknowledged, removed or purged once, or is left at the end.
 
     All puts of one job, which share an idempotency key, return the same id.
     """
@@ -144,13 +144,15 @@ class EveryJobIsDoneOnce:
         for each in jobs:
             if each.op in ("receive_many", "dead_letters") and isinstance(each.result, list):
                 done.update(left.item for left in each.result)
+            elif each.op == "purged" and isinstance(each.result, list):
+                done.update(each.result)
         maybe = {each.args[0].item for each in jobs if each.op == "ack" and each.is_open}
         maybe |= {each.args[0] for each in jobs if each.op == "remove" and each.is_open}
         if missing := ordered - done.keys() - maybe:
             raise Broken(self, f"jobs are lost: {sorted(missing)}")
         if twice := [job for job, times in done.items() if times > 1]:
             raise Broken(self, f"jobs are done more than once: {twice}")
-        endings = ("ack", "nack", "release")
+        endings = ("ack", "nack", "release", "reject")
         ended = Tally(each.args[0].receipt for each in jobs if each.op in endings and each.result is True)
         if twice := [receipt for receipt, times in ended.items() if times > 1]:
             raise Broken(self, f"deliveries have ended more than once: {twice}")

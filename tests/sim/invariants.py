@@ -744,6 +744,8 @@ def _work_queue(queue: Any) -> str:
     ready = [item_id for line in queue._ready._lines.values() for item_id in line]
     if len(ready) != len(queue._ready) or sorted(queue._ready._lines) != queue._ready._priorities:
         return "the indexes of the ready items are wrong"
+    if queue._receipts != {item.id: item.receipt for item in in_flight}:
+        return "the index of the items in flight is wrong"
     ids = [*ready, *queue._delayed, *queue._dead, *(item.id for item in in_flight)]
     if len(ids) != len(set(ids)):
         return "an item is in two places"

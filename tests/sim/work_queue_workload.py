@@ -22,6 +22,17 @@ class QuickQueue(WorkQueue[Any]):
 
     def __init__(self, max_attempts: int | None, visibility_s: float | None, maxsize: int, retry_s: float) -> None:
         super().__init__(max_attempts, visibility_s, maxsize, retry_delay=retry_s, max_retry_delay=LONGEST_S)
+        self._purged: list[Any] = []
+
+    def purge_and_record(self) -> None:
+        """Purge, and record the jobs whose state says that they wait, since ``purge`` only counts them."""
+        items = [*self._delayed.values(), *self._in_flight.values()]
+        items += (item for line in self._ready._lines.values() for item in line.values())
+        self._purged += (item.value for item in items if self.state(item.id) in ("ready", "delayed"))
+        self.purge()
+
+    def purged(self) -> list[Any]:
+        return self._purged
 
 
 class WorkScripts(Scripts):
@@ -36,12 +47,13 @@ class WorkScripts(Scripts):
         self._left: list[Any] = []
 
     def _uses(self) -> list[tuple[Callable[[str], Script], int]]:
-        return [(self._order, 8), (self._work, 8), (self._finish_late, 3), (self._redrive, 1)]
+        return [(self._order, 8), (self._work, 8), (self._finish_late, 3), (self._operate, 2)]
 
     def _final_state(self, name: str) -> Script:
         """Wait until all delays and visibility timeouts are over, and collect the jobs that are left."""
         yield Sleep(4 * LONGEST_S)
         yield self._call(name, "jobs", "dead_letters")
+        yield self._call(name, "jobs", "purged")
         yield self._call(name, "jobs state", "inspect", of="jobs", readonly=True)
         yield self._call(name, "jobs", "receive_many", 1000, 0)
 
@@ -65,10 +77,11 @@ class WorkScripts(Scripts):
         deliveries = yield Ask(name, "jobs", "receive", (), receive, **self._patience())
         for delivery in reversed(deliveries) if isinstance(deliveries, list) else ():
             yield Sleep(self._rng.uniform(0, 0.1))
-            how = self._rng.choices(("ack", "nack", "release", "extend", "hang", "end"), (8, 4, 2, 2, 4, 1))[0]
+            hows = "ack", "nack", "release", "reject", "extend", "hang", "end"
+            how = self._rng.choices(hows, (8, 4, 3, 1, 2, 4, 1))[0]
             if how == "end":
                 yield EndSession()
-            elif how in ("ack", "release"):
+            elif how in ("ack", "reject"):
                 yield self._call(name, "jobs", how, delivery)
             elif how != "hang":
                 yield self._call(name, "jobs", how, delivery, self._rng.choice((0, LONGEST_S)))
@@ -77,7 +90,8 @@ class WorkScripts(Scripts):
 
     def _finish_late(self, name: str) -> Script:
         if self._left:
-            yield self._call(name, "jobs", self._rng.choice(("ack", "ack", "nack", "release")), self._left.pop())
+            how = self._rng.choice(("ack", "ack", "nack", "release", "reject"))
+            yield self._call(name, "jobs", how, self._left.pop())
 
-    def _redrive(self, name: str) -> Script:
-        yield self._call(name, "jobs", "redrive")
+    def _operate(self, name: str) -> Script:
+        yield self._call(name, "jobs", self._rng.choice(("redrive", "redrive", "purge_and_record")))
