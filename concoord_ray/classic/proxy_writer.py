@@ -13,7 +13,7 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -412,14 +412,15 @@ def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
     return f"{head}\n\n\nclass {own}({base}):\n{textwrap.indent(f'{chr(10)}{chr(10)}'.join(parts), '    ')}\n"
 
 
-def _in_order(cls: type, methods: Container[str]) -> Iterator[str]:
+def _in_order(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
     """Yield the methods in the order of their definition, those of base classes last.
 
     If the class has ``acquire`` and ``release``, its ``__enter__`` and ``__exit__`` are left out: ``with proxy`` then
-    acquires and releases, as ``with handle`` does.
+    acquires and releases, as ``with handle`` does. The same holds for an ``__enter__`` that runs in the caller.
     """
     is_lock = "acquire" in methods and "release" in methods
-    unwritten = {"__enter__", "__exit__"} if is_lock or "__enter__" not in methods else set()
+    has_own_block = "__enter__" in methods and not methods["__enter__"] & MethodFlag.IN_CALLER
+    unwritten = set() if has_own_block and not is_lock else {"__enter__", "__exit__"}
     for name in dict.fromkeys(name for base in cls.__mro__ for name in vars(base)):
         if name in methods and name not in unwritten and name.isidentifier() and not keyword.iskeyword(name):
             yield name

@@ -32,6 +32,7 @@ from typing_extensions import override
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
+from concoord_ray.client.tracker import NO_RESULT
 from concoord_ray.client.watch import WatchMethod
 from concoord_ray.errors import (
     LOST_BY,
@@ -278,6 +279,9 @@ class ContextManager:
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
         release = PendingCall(taking.release(grant, _INTERRUPTED), False, GIVES_BACK)
         release.session = ending.session  # In a later session it could release another caller's grant.
+        if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
+            release.end(NO_RESULT)
+            block.acquire.has_raised = True
         block.release, block.grant, block.release_each = release, grant, taking.release_each
         block.acquire.is_taken = True
         if not block.is_watched:
@@ -369,9 +373,11 @@ class ObjectManager(ContextManager):
 
     @override
     def concoord_taking(self) -> Taking:
-        """Use ``acquire_fenced`` if the object has that method, and ``acquire`` otherwise."""
+        """Use the methods of a lock, with ``acquire_fenced`` if it exists, or the block that the class declares."""
         methods = self.concoord_info().methods
         if missing := [name for name in ("acquire", "release") if name not in methods]:
+            if isinstance(declared := self.concoord_info().about.in_caller.get("__enter__"), BlockCalls):
+                return self.concoord_taking_by(declared, {})
             raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
         return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, {})
 

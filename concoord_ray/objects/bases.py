@@ -70,7 +70,8 @@ class ShippedContainer(Shipped):
 class Enterable(Generic[T]):
     """Tells type checkers that ``with handle`` gives a ``T``.
 
-    At run time, every handle that has ``acquire`` and ``release`` supports ``with``.
+    At run time, every handle that has ``acquire`` and ``release`` supports ``with``. A class without ``release``
+    declares its block, by ``@with_block`` on ``__enter__``.
     """
 
     if TYPE_CHECKING:

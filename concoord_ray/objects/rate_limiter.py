@@ -2,8 +2,10 @@
 
 Invariants:
 
-- While the rate is unchanged, at most ``burst + rate * t`` permits are granted in any ``t`` seconds of ensemble time.
-  Ensemble time runs no faster than the leaders' clocks. A change of the rate adds no permits.
+- While the rate is unchanged, ``granted + charged - refunded <= burst + rate * t`` holds for any ``t`` seconds of
+  ensemble time that end with a grant. So a charge may overdraw the bucket, but nothing is granted until the debt is
+  paid. Ensemble time runs no faster than the leaders' clocks. A change of the rate adds no permits.
+- The bucket never has more than ``burst`` permits.
 - An alarm is set exactly while calls wait and the rate is not 0. It rings when no pause is left, and the bucket has
   enough permits for the first waiting call. In a family, it is otherwise set for when the limiter is as new.
 """
@@ -22,27 +24,28 @@ from concoord_ray.objects.arguments import (
     semaphore_timeout_s,
     whole_number,
 )
-from concoord_ray.objects.bases import (
-    ShippedPrimitive,
-)
+from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, KeepsTimes, Waiter, current
-from concoord_ray.runtime.methods import (
-    takes,
-)
+from concoord_ray.runtime.methods import OnlyByHandle, readonly, takes, with_block
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
+#: The bucket is a float, which counts exactly up to here.
+_MOST_PERMITS = 2**53
+
 
 @stored("RateLimiter")
-class RateLimiter(ShippedPrimitive, KeepsTimes):
+class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` unused permits.
 
-    In any ``t`` seconds, at most ``burst + rate * t`` permits are granted, even if the leader changes. A grant can be a
-    millisecond or two late, and only saved permits make up for the delay. So for a rate above 50 a second, set
-    ``burst`` to ``rate / 50``.
+    In any ``t`` seconds, at most ``burst + rate * t`` permits are granted, plus those that are refunded, even if the
+    leader changes. A grant can be a millisecond or two late, and only saved permits make up for the delay. So for a
+    rate above 50 a second, set ``burst`` to ``rate / 50``.
+
+    ``with limiter:`` and ``async with limiter:`` acquire one permit. The end of the block gives nothing back.
     """
 
     def __init__(self, rate: float, burst: int = 1) -> None:
@@ -50,7 +53,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
             raise ValueError(f"rate={rate!r}: give a positive number of permits a second")
         self._rate = float(rate)
         self._burst = _checked_burst(burst)
-        #: The number of permits in the bucket at the time ``_left_ns``, that of the last grant or change of the rate.
+        #: The number of permits in the bucket at the time ``_left_ns``, that of its last change. A debt is negative.
         #: During a pause, ``_left_ns`` is in the future: it is the end of the pause.
         self._left = float(burst)
         self._left_ns = 0
@@ -68,8 +71,8 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
 
         Return False if the permits are not available within ``timeout`` seconds, or at once if ``blocking`` is False.
 
-        Permits are never released, not even those of a call that is cancelled after its grant. Raises ValueError if
-        ``n`` is more than ``burst``.
+        Permits come back only by ``refund``, even those of a call that is cancelled after its grant. Raises ValueError
+        if ``n`` is more than ``burst``.
         """
         timeout_s, n = semaphore_timeout_s(blocking, timeout), at_least_one(n)
         if n > self._burst:
@@ -82,6 +85,50 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
         parked: bool = self._queue.park(self, timeout_s=timeout_s, note=n)
         self._serve()
         return parked
+
+    @override
+    @with_block("acquire", "")
+    def __enter__(self) -> bool:
+        """Wait for one permit, and consume it."""
+        raise OnlyByHandle
+
+    @method
+    def refund(self, n: int) -> None:
+        """Give back ``n`` permits that were acquired but not used, and serve the waiting calls. ``n`` may be 0.
+
+        Permits beyond ``burst`` are lost. Any process may call this. A retry is safe with an idempotency key.
+        """
+        self._add(_checked_permits(n, "charge"))
+
+    @method
+    def charge(self, n: int) -> None:
+        """Take ``n`` permits without waiting, as for a request that has cost more than it acquired. ``n`` may be 0.
+
+        ``n`` may also be more than the limiter has, or than ``burst``. The limiter is then in debt, and grants nothing
+        until the rate or refunds have paid that off. A retry is safe with an idempotency key.
+        """
+        self._add(-_checked_permits(n, "refund"))
+
+    @method
+    @readonly
+    def available(self) -> int:
+        """Return how many permits ``acquire`` could take now without waiting.
+
+        That is 0 while other calls wait, and while the limiter is paused, stopped or in debt.
+        """
+        return 0 if self._queue or self._rate == 0 or self._pause_left_s() else max(0, math.floor(self._permits()))
+
+    @method
+    @readonly
+    def retry_after(self, n: int = 1) -> float:
+        """Return how many seconds ``acquire(n)`` would wait from now: for a pause, a debt and the calls before it.
+
+        This reserves nothing. The result is ``math.inf`` while the rate is 0. Raises ValueError if ``n`` is more than
+        ``burst``.
+        """
+        if (n := at_least_one(n)) > self._burst:
+            raise self._too_many(n)
+        return self._wait_s(n + sum(waiter.note for waiter in self._queue)) if self._rate else math.inf
 
     @method
     def pause(self, seconds: float) -> None:
@@ -140,7 +187,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
     def _is_as_new(self, new: Any) -> bool:
         if self._queue or (self._rate, self._burst) != (new._rate, new._burst):
             return False
-        effects, full_in_s = current().effects, self._pause_left_s() + (self._burst - self._permits()) / self._rate
+        effects, full_in_s = current().effects, self._wait_s(self._burst)
         if full_in_s > 0 and (self._alarm is None or self._alarm.deadline_ns is None):
             # An alarm costs a slot. At whole seconds, the alarms of all limiters share one.
             now_s = effects.time_ns / 1e9
@@ -152,6 +199,16 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
 
     def _pause_left_s(self) -> float:
         return max(0, self._left_ns - current().effects.time_ns) / 1e9
+
+    def _wait_s(self, n: int) -> float:
+        """Return how long it takes until ``n`` more permits have been granted. The rate must not be 0."""
+        return self._pause_left_s() + max(0, n - self._permits()) / self._rate
+
+    def _add(self, n: int) -> None:
+        effects = current().effects
+        effects.changing()
+        self._left, self._left_ns = min(self._permits() + n, self._burst), max(self._left_ns, effects.time_ns)
+        self._serve()
 
     def _take(self, n: int) -> bool:
         permits = self._permits()
@@ -171,8 +228,13 @@ class RateLimiter(ShippedPrimitive, KeepsTimes):
             self._queue.remove(waiter)
             self._queue.wake(waiter, True)
         if waiter is not None and self._rate > 0:
-            refilled_in_s = self._pause_left_s() + max(0, waiter.note - self._permits()) / self._rate
-            self._alarm = current().effects.alarm(self, min(refilled_in_s, LONGEST_DELAY_S))
+            self._alarm = current().effects.alarm(self, min(self._wait_s(waiter.note), LONGEST_DELAY_S))
+
+
+def _checked_permits(n: int, opposite: str) -> int:
+    if not 0 <= (n := whole_number(n, "n")) <= _MOST_PERMITS:
+        raise ValueError(f"n={n}: give from 0 to 2**53 permits. To settle up the other way, call {opposite}().")
+    return n
 
 
 def _checked_burst(burst: int) -> int:

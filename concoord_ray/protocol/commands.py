@@ -286,7 +286,7 @@ class BlockCalls(msgspec.Struct, frozen=True, array_like=True, tag=1):
     #: The method that gets the grant. It is called with the block's arguments, and refuses by returning False, or 0 in
     #: place of a token.
     enter: str
-    #: The method that gives the grant back.
+    #: The method that gives the grant back. Empty if the grant is used up, like a rate limiter's permit.
     leave: str
     #: The parameter in which ``leave`` gets the result of ``enter``, such as "token". Empty if it has none.
     grant: str = ""

@@ -9,7 +9,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.api.handle import Handle, Method
-from concoord_ray.objects import Counter, Map, RateLimiter
+from concoord_ray.objects import Counter, Map
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.runtime.methods import method_flags
 from tests.machine.log import calling
@@ -46,8 +46,8 @@ def test_handles_have_the_operators_of_their_class(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_with_block_names_the_method_that_the_object_lacks() -> None:
-    limiter: Handle[Any] = Handle("default", "an id", ObjectInfo(7, "api", "RateLimiter", method_flags(RateLimiter)))
-    with pytest.raises(TypeError, match="has no release method"), limiter:
+    turnstile: Handle[Any] = Handle("default", "an id", ObjectInfo(7, "gate", "Turnstile", {"acquire": 0}))
+    with pytest.raises(TypeError, match="has no release method"), turnstile:
         pass
 
 

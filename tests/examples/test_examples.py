@@ -18,7 +18,7 @@ EXPECTED = {
     "data_connection_cap": "1000 rows stored over at most [12] connections",
     "feature_flags": "price: 70.*price: 100",
     "fenced_singleton": "leader writes: True.*successor writes: True.*deposed leader writes: False",
-    "serve_rate_limit": "100 requests .* within the limit: True",
+    "serve_rate_limit": "100 requests .* within both limits: True.*quicker than without refunds: True",
     "transfer": "alice: 800, bob: 1200",
     "tune_best_result": r"best: \(0.1, \{'x': 3\}\)",
     "work_queue": "has crashed.*20 of 20 jobs are done",

@@ -70,13 +70,14 @@ _SEMAPHORE = [
 ]
 _RW: list[Any] = [(f"{verb}_{mode}", {}) for verb in ("acquire", "release") for mode in ("read", "write")]
 _RATES = [("set_rate", {"rate": rate, "burst": burst}) for rate, burst in ((1, 2), (1, 2), (0, 2), (1, 3))]
+_SETTLING: list[Any] = [("pause", {"seconds": 1}), ("refund", {"n": 1}), ("charge", {"n": 3}), ("available", {})]
 USES: list[tuple[type, tuple[Any, ...], list[Any]]] = [
     (Lock, (), _LOCK),
     (RLock, (), _LOCK),
     (RWLock, (), [*_RW, ("acquire_write", {"ttl": 1}), ("lost", {})]),
     (Semaphore, (2,), _SEMAPHORE),
     (BoundedSemaphore, (2,), _SEMAPHORE),
-    (RateLimiter, (1, 2), [("acquire", more) for more in _WAITS] * 3 + [*_RATES, ("pause", {"seconds": 1})]),
+    (RateLimiter, (1, 2), [("acquire", more) for more in _WAITS] * 3 + [*_RATES, *_SETTLING]),
 ]
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import gc
 import itertools
+import math
+import random
 import weakref
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
 import concoord_ray as concoord
 from concoord_ray.objects import Counter, Map, Queue, RateLimiter
@@ -283,6 +283,7 @@ def test_a_limiter_with_the_rate_0_grants_nothing_and_saves_no_more() -> None:
     story = RestoredStory(RateLimiter, rate=1, burst=3)
     story.call("a", "acquire", 2)
     story.call("a", "set_rate", 0)
+    assert (story.call("a", "available"), story.call("a", "retry_after")) == (0, math.inf)
     assert story.call("a", "acquire", blocking=False) is False
     assert story.does("first", "acquire") == story.does("second", "acquire") == {}
     assert story.log.applied.next_deadline_ns is None
@@ -294,21 +295,79 @@ def test_a_limiter_with_the_rate_0_grants_nothing_and_saves_no_more() -> None:
     assert story.waits_for(1) == {"second": True}
 
 
-@settings(max_examples=40)
-@given(st.floats(0.5, 50), st.lists(st.tuples(st.floats(0, 3), st.integers(1, 3)), max_size=20))
-def test_no_interval_exceeds_the_rate_however_late_alarms_are(rate: float, calls: list[tuple[float, int]]) -> None:
-    story = Story(RateLimiter, rate, 3)
-    log, client = story.log, story.session("a")
-    grants: list[tuple[int, float]] = []
-    for pause_s, n in calls:
-        replies = log.pass_time(pause_s) + client.send(calling(story.object_id, "acquire", n))
-        grants += [(reply.seq - 1, log.time_ns / 1e9) for reply in replies]
-    while log.applied.next_deadline_ns is not None:
-        log.time_ns = log.applied.next_deadline_ns
-        grants += [(reply.seq - 1, log.time_ns / 1e9) for reply in log.decide()]
-    assert [index for index, _ in grants] == list(range(len(calls)))
-    for (first, from_s), (last, to_s) in itertools.combinations(grants, 2):
-        assert sum(n for _, n in calls[first : last + 1]) <= 3 + rate * (to_s - from_s) + 1e-6
+RATE, BURST = 4, 3
+
+
+class Bucket:
+    """A model of a limiter. Each step makes a real call too. Times are eighths of a second, so all sums are exact."""
+
+    def __init__(self, story: Story) -> None:
+        self.story, self.now_s, self.paused_s, self.permits = story, 0.0, 0.0, float(BURST)
+        self.waiting: dict[str, int] = {}
+        #: Each grant, charge and refund: its time, the permits that it took, and whether it is a grant.
+        self.ledger: list[tuple[float, int, bool]] = []
+
+    def step(self, who: str, verb: str, n: int) -> None:
+        expected: dict[str, Any] = {who: None}
+        if verb == "acquire":
+            self.waiting[who] = 1 + n % BURST
+            told, expected = self.story.does(who, verb, self.waiting[who]), {}
+        elif verb == "cancel":
+            told, expected = {}, {}
+            for gone in list(self.waiting)[n % 2 :][:1]:
+                del self.waiting[gone]
+                told = self.story.cancel(gone)
+        elif verb == "wait":  # The alarms in this time ring late.
+            told, expected = self.story.waits_for(n / 8), {}
+            self.permits = min(BURST, self.permits + RATE * max(0, n / 8 - self.paused_s))
+            self.now_s, self.paused_s = self.now_s + n / 8, max(0, self.paused_s - n / 8)
+        elif verb == "pause":
+            told, self.paused_s = self.story.does(who, verb, n / 8), max(self.paused_s, n / 8)
+        else:
+            told = self.story.does(who, verb, n)
+            self.take(n if verb == "charge" else -n, is_grant=False)
+        while self.waiting and not self.paused_s and self.waiting[first := next(iter(self.waiting))] <= self.permits:
+            self.take(self.waiting.pop(first), is_grant=True)
+            expected[first] = True
+        assert told == expected
+
+    def take(self, n: int, *, is_grant: bool) -> None:
+        self.permits = min(BURST, self.permits - n)
+        self.ledger.append((self.now_s, n, is_grant))
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_limiter_agrees_with_a_model_and_no_interval_exceeds_the_rate(seed: int) -> None:
+    rng, story = random.Random(seed), (Story if seed else RestoredStory)(RateLimiter, RATE, BURST)
+    model, verbs = Bucket(story), ["acquire", "wait"] * 3 + ["refund", "refund", "charge", "pause", "cancel"]
+    for step in range(60):
+        model.step(str(step), rng.choice(verbs), rng.randrange(7))
+        available = story.call("reader", "available")
+        assert [story.call("reader", "retry_after", n) == 0 for n in (1, 2, 3)] == [n <= available for n in (1, 2, 3)]
+    for (first, (from_s, _, _)), (last, (to_s, _, is_grant)) in itertools.combinations(enumerate(model.ledger), 2):
+        assert not is_grant or sum(n for _, n, _ in model.ledger[first : last + 1]) <= BURST + RATE * (to_s - from_s)
+    eighths = story.call("reader", "retry_after", BURST) * 8
+    model.step("last", "acquire", BURST - 1)
+    for _ in range(int(eighths)):
+        assert "last" in model.waiting
+        model.step("", "wait", 1)
+    assert not model.waiting
+
+
+@pytest.mark.parametrize("method", ["refund", "charge", "retry_after"])
+def test_a_bad_number_of_permits_changes_nothing(method: str) -> None:
+    story = Story(RateLimiter, 1, 3)
+    story.call("a", "acquire")
+    for expected, n in ((ValueError, -1), (ValueError, 10**400), (TypeError, 1.5), (TypeError, None)):
+        assert story.does("a", method, n) == {"a": expected}
+    assert story.call("a", "available") == 2
+
+
+def test_the_end_of_a_limiters_block_needs_no_session(concoord_local: Any) -> None:
+    limiter = concoord.RateLimiter.remote(rate=1e-3, burst=2)
+    with limiter:
+        concoord_local.expire_session()
+    assert limiter.available() == 1
 
 
 @pytest.mark.parametrize("arguments", [(0,), (float("nan"),), (float("inf"),), (1, 0)])

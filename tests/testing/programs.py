@@ -254,6 +254,37 @@ def a_job_is_retried_after_its_delay_until_it_is_dead(call: Call) -> Any:
     return attempts, call(jobs.stats).dead, [letter.item for letter in call(jobs.dead_letters)]
 
 
+@gives((["delayed", "dead", "ready"], [(1, "no photo")], 2, [None, "dead", None]))
+def a_job_is_put_off_or_given_up_inside_its_block(call: Call) -> Any:
+    jobs = concoord.WorkQueue.remote(max_attempts=1)
+    ids = call(jobs.put_many, "abc")
+    with jobs.processing() as delivery:
+        call(jobs.release, delivery, delay=LONG_S)
+    with jobs.processing() as delivery:
+        call(jobs.reject, delivery, "no photo")
+    before, letters = [call(jobs.state, each) for each in ids], call(jobs.dead_letters)
+    return before, [(each.attempts, each.reason) for each in letters], call(jobs.purge), list(map(jobs.state, ids))
+
+
+@gives(([True, True], 7, [0, 4], True))
+def a_rate_limiter_settles_up(call: Call) -> Any:
+    limiter = concoord.RateLimiter.remote(rate=1 / 3600, burst=10)
+    entered = [enter(limiter), asyncio.run(enter_async(limiter))]
+    call(limiter.acquire, 6)
+    call(limiter.refund, 5)
+    left = call(limiter.available)
+    call(limiter.charge, 10)
+    in_debt, waiting = [call(limiter.available), round(call(limiter.retry_after) / 3600)], limiter.acquire.remote()
+    call(limiter.refund, 4)
+    return entered, left, in_debt, ray.get(waiting, timeout=LONG_S)
+
+
+@gives([1, 2])
+def a_function_alters_an_item_of_a_map(call: Call) -> Any:
+    counts = concoord.Map.remote()
+    return [call(counts.alter_and_get, "rows", lambda n: n + 1, default=0) for _ in range(2)]
+
+
 @gives(True)
 def a_pause_of_a_rate_limiter_ends(call: Call) -> Any:
     limiter = concoord.RateLimiter.remote(rate=1000)

@@ -2,6 +2,8 @@
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 
+from typing import Literal
+
 import ray
 from typing_extensions import assert_type
 
@@ -69,6 +71,10 @@ async def families() -> None:
     limits = concoord.RateLimiter.options(name="tenants").keyed(rate=5, burst=10)
     assert_type(await limits["a"].acquire.aio(), bool)
     assert_type(concoord.Map[str, int].options(name="carts").keyed()["a"]["apples"], int)
+    async with limits["a"]:
+        assert_type((limits["a"].available(), await limits["a"].retry_after.aio(2)), tuple[int, float])
+    with limits["a"]:
+        limits["a"].refund(0.5)  # type: ignore[arg-type]
     accounts = Account.options(name="accounts").keyed(100)
     assert_type(accounts["a"].empty_into(accounts["b"]), str)
     concoord.upgrade(accounts, Account)
@@ -86,6 +92,7 @@ async def containers() -> None:
     assert_type(flags.get("a", 0), int)
     assert_type(ray.get(flags.get.remote("a")), int | None)
     assert_type(await flags.get.options(timeout=1).aio("a", default=0), int | None)
+    assert_type(flags.alter_and_get("a", lambda n: n + 1, default=0), int)
     assert_type(ray.get(flags.keys.remote()), list[str])
     async for change in flags.watch():
         assert_type(change.value, int | None)
@@ -115,6 +122,8 @@ async def work_queues() -> None:
         assert_type(second.attempt, int)
     assert_type(jobs.redrive(assert_type(jobs.dead_letters(), list[concoord.DeadLetter[str]])), int)
     assert_type(jobs.remove(assert_type(jobs.put("a", priority=1), int)), bool)
+    assert_type(jobs.state(1), Literal["ready", "delayed", "in_flight", "dead"] | None)
+    assert_type((jobs.release(delivery, delay=1), jobs.reject(delivery), jobs.purge()), tuple[bool, bool, int])
     assert_type(jobs.stats().done, int)
     concoord.WorkQueue.remote().put(object(), delay=1)
 
