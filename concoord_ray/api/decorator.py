@@ -46,6 +46,7 @@ from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
+from concoord_ray.pickling.arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.resolving import package_of
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
@@ -61,7 +62,6 @@ from concoord_ray.pickling.versions import (
 )
 from concoord_ray.protocol.commands import (
     OWN,
-    PLAIN_TYPES,
     About,
     Create,
     EndWait,
@@ -74,7 +74,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.runtime.context import executing
-from concoord_ray.runtime.introspection import read_signature
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Family, Options, Typed
@@ -91,9 +90,6 @@ H_co = TypeVar("H_co", covariant=True)
 _OURS = f"{__name__.partition('.')[0]}."
 
 _warned: WeakSet[type] = WeakSet()
-
-#: The repr of a constructor argument is stored whole up to this length. A longer repr is cut and followed by its hash.
-_LONGEST_TEXT = 80
 
 
 class ReplicatedClass(Generic[P, H_co]):
@@ -157,11 +153,11 @@ class ReplicatedClass(Generic[P, H_co]):
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
         attachment = attach_or_init(or_default(self.chosen.get("ensemble")))
         given = resolved(args, kwargs)
-        creation = self._creation(*given, is_family=is_family)
+        creation, texts = self._creation(*given, is_family=is_family)
         _warn_of_libraries(attachment, self._cls)
         with _advising_take_over(attachment):
             info: ObjectInfo = attachment.client.call(creation)
-        handle = self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
+        handle = self._handle(attachment, creation, info, texts)
         if (module := module_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
             module_handles.remember(
@@ -173,12 +169,12 @@ class ReplicatedClass(Generic[P, H_co]):
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
         attachment = attachment_to(or_default(self.chosen.get("ensemble")))
         given = await resolved_async(args, kwargs)
-        creation = self._creation(*given)
+        creation, texts = self._creation(*given)
         if _compared.get(self._cls) != attachment.plan.run_id:
             await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
         with _advising_take_over(attachment):
             info: ObjectInfo = await attachment.client.call_async(creation)
-        return self._handle(attachment, creation, info, _argument_texts(self._cls, *given))
+        return self._handle(attachment, creation, info, texts)
 
     def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, texts: dict[str, str]) -> H_co:
         _warn_of_edit(self._cls, creation, info)
@@ -190,12 +186,16 @@ class ReplicatedClass(Generic[P, H_co]):
             lifeline = Lifeline.of_creator(info.object_id, attachment.client)
         return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
 
-    def _creation(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool = False) -> Create:
+    def _creation(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool = False
+    ) -> tuple[Create, dict[str, str]]:
+        """Return the command, and the texts of the arguments that were given. Only a named object needs those."""
+        texts = {} if self._name is None else argument_texts(self._cls, args, kwargs, _info_of)
         described = _encoded_class(self._cls)
         used: list[Any] = []
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         check_ensemble(used, or_default(self.chosen.get("ensemble")))
-        return Create(
+        command = Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
             class_id=described.about.class_id,
@@ -205,11 +205,16 @@ class ReplicatedClass(Generic[P, H_co]):
             args=encoded,
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
-            given=_argument_texts(self._cls, args, kwargs, defaults=True) if self._name is not None else {},
+            given={} if self._name is None else default_texts(self._cls) | texts,
             about=described.about,
             is_family=is_family,
             family_keys=family_keys(used),
         )
+        return command, texts
+
+
+def _info_of(value: Any) -> ObjectInfo | None:
+    return value.concoord_info() if isinstance(value, Handle) else None
 
 
 @contextmanager
@@ -423,30 +428,8 @@ class ArgumentsIgnored(UserWarning):
     """``get_if_exists=True`` found an object that was created with other arguments. The new arguments are ignored."""
 
 
-def _argument_texts(
-    cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], *, defaults: bool = False
-) -> dict[str, str]:
-    """Return the reprs of constructor arguments, by parameter name.
-
-    Only plain values, such as numbers, and handles are included: for these, equal values have equal reprs.
-    """
-    try:
-        bound = read_signature(cls).bind(*args, **kwargs)
-    except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
-        return {}
-    if defaults:
-        bound.apply_defaults()
-    texts = {}
-    for name, value in bound.arguments.items():
-        if type(value) in PLAIN_TYPES or isinstance(value, Handle):
-            text = repr(value)
-            digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:8]
-            texts[name] = text if len(text) <= _LONGEST_TEXT else f"{text[:_LONGEST_TEXT]}... (SHA-256 {digest}...)"
-    return texts
-
-
 def _warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
-    others = [name for name, text in texts.items() if info.given.get(name, text) != text]
+    others = [name for name, text in texts.items() if differ(info.given.get(name, text), text)]
     if others:
         made = ", ".join(f"{name}={info.given[name]}" for name in others)
         ignored = ", ".join(f"{name}={texts[name]}" for name in others)

@@ -16,7 +16,7 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar, cast, get_origin, overload
 
@@ -25,6 +25,7 @@ import ray
 from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle
 from concoord_ray.archive.standing import Wish
+from concoord_ray.client.listings import all_uses, list_all
 from concoord_ray.cluster import actors, environment, records, wishes
 from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
 from concoord_ray.cluster.driver_exit import watch_exit
@@ -48,6 +49,7 @@ from concoord_ray.cluster.settings import check_agreement, config_of, for_restar
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.protocol.commands import (
+    Command,
     Delete,
     DescribeObject,
     DiscardCalls,
@@ -464,10 +466,16 @@ def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -
 
 
 def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
-    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry."""
-    found: list[ObjectInfo] = ask(or_default(ensemble), ListObjects())[1]
-    prefix = name_prefix(namespace)
-    return [info.name.removeprefix(prefix) for info in found if info.name and info.name.startswith(prefix)]
+    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry.
+
+    The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
+    """
+    prefix, found = name_prefix(namespace), list_all(_reader(ensemble), ListObjects())
+    return [name.removeprefix(prefix) for _, name in found if name.startswith(prefix)]
+
+
+def _reader(ensemble: str | None) -> Callable[[Command], Any]:
+    return lambda command: ask(or_default(ensemble), command)[1]
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
@@ -475,9 +483,9 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
 
     Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
     holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect
-    ``deadlocks``. This takes two cheap reads, one for the lists and one for the deadlocks. Safe to retry.
+    ``deadlocks``. This takes a cheap read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
     """
-    uses = decode_uses(ask(or_default(ensemble), ListUses(_positive(limit)))[1])
+    uses = all_uses(_reader(ensemble), ListUses(_positive(limit)), decode_uses)
     if not uses.n_waiting:
         return uses
     graph = decode_wait_graph(ask(or_default(ensemble), ListWaits())[1])
@@ -488,7 +496,7 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
 
 def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
-    return decode_session_uses(ask(or_default(ensemble), ListUses(_positive(limit), _positive(session)))[1])
+    return all_uses(_reader(ensemble), ListUses(_positive(limit), _positive(session)), decode_session_uses)
 
 
 def inspect(name: str, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:

@@ -32,6 +32,7 @@ from concoord_ray.client.blocks import MakeCall, ObjectManager
 from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
+from concoord_ray.client.listings import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.pickling.versions import pin
@@ -386,7 +387,7 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
     if name:
         info: ObjectInfo = client.call(Lookup(name), readonly=True)
         return info
-    found: list[ObjectInfo] = client.call(ListObjects(), readonly=True)
+    found = list(list_all(lambda command: client.call(command, readonly=True), ListObjects()))
     if not found:
         raise NoSuchObject("The ensemble has no object with a name yet: start a 'concoord replica' with one.")
     if len(found) > 1:
@@ -394,7 +395,7 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
             f"The endpoint serves no particular object, and the ensemble has {len(found)} that have names: give the "
             f"address of a 'concoord replica', which has one."
         )
-    return found[0]
+    return _find_object(client, found[0][1])
 
 
 # Decorators of the methods that ``concoord object`` writes. Only arguments that the caller gave are sent, no defaults.

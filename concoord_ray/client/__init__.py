@@ -6,6 +6,7 @@
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
 - ``blocks``: ``with`` statements. ``watch``: the iterator over an object's changes.
+- ``listings``: reads the lists of objects and holders, page by page.
 - ``call_sites``: finds the line of the user's code that makes a call.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
@@ -12,6 +12,7 @@ from typing_extensions import override
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Successor
 from concoord_ray.archive.standing import Reason, Seen, Standing, Wish, Writing
+from concoord_ray.client.listings import all_uses
 from concoord_ray.cluster import ownership, records
 from concoord_ray.cluster.attachment import attachment_to, cluster_label
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
@@ -208,7 +209,7 @@ class Look(Seen):
         """The ensemble's report of its holders, None if it does not answer."""
         try:
             client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
-            return decode_uses(client.call(ListUses(_LISTED), readonly=True))
+            return all_uses(partial(client.call, readonly=True), ListUses(_LISTED), decode_uses)
         except ConcoordError:
             return None
 

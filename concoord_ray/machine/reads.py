@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError, ProtocolViolation
@@ -22,9 +22,10 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import no_such, no_such_id, refuse, value
-from concoord_ray.store.uses import uses, wait_graph
+from concoord_ray.store.uses import in_use, page_in_use, uses, wait_graph
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
@@ -37,14 +38,16 @@ def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
     return handler(state, command)
 
 
-def uses_of_session(state: ReplicatedState, session_id: int, limit: int) -> bytes | Answer:
-    """Return the encoded ``SessionUses`` of a session, or a refusal if there is no such session."""
+def uses_of_session(
+    state: ReplicatedState, session_id: int, limit: int, used: Iterable[Primitive] | None = None
+) -> bytes | Answer:
+    """Return the encoded ``SessionUses`` of a session, or of ``used`` alone; a refusal if there is no such session."""
     session = state.sessions.get(session_id)
     if session is None:
         text = f"There is no session {session_id}: it has ended, or never was. 'concoord ps' lists those in use."
         return refuse(ConfigurationError(text))
-    n_used, used = uses((session,), state.objects.info, limit, session_id)
-    return encode_message(SessionUses(session_id, session.description, len(session.parked), n_used, used))
+    found = uses(in_use((session,)) if used is None else used, state.objects.info, limit, session_id)
+    return encode_message(SessionUses(session_id, session.description, len(session.parked), *found))
 
 
 def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
@@ -57,15 +60,14 @@ def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
     return no_such(command.name) if info is None else value(info)
 
 
-def _list_objects(state: ReplicatedState, command: ListObjects) -> Answer:
-    return value(state.objects.every() if command.unnamed else state.objects.named())
-
-
-def _list_uses(state: ReplicatedState, command: ListUses) -> bytes | Answer:
+def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
+    sessions = (each for each in state.sessions.values() if command.session in (0, each.id))
+    used, after = page_in_use(sessions, command.after)
     if command.session:
-        return uses_of_session(state, command.session, command.limit)
-    n_used, used = uses(state.sessions.values(), state.objects.info, command.limit)
-    return encode_message(Uses(len(state.objects), len(state.sessions), state.n_parked, n_used, used))
+        report = uses_of_session(state, command.session, command.limit, used)
+        return report if isinstance(report, Answer) else value((report, after))
+    found = uses(used, state.objects.info, command.limit)
+    return value((encode_message(Uses(len(state.objects), len(state.sessions), state.n_parked, *found)), after))
 
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
@@ -106,7 +108,7 @@ def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
 
 _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
-    ListObjects: _list_objects,
+    ListObjects: lambda state, command: state.objects.page(command),
     KeptUntil: _kept_until,
     HasGrants: _has_grants,
     ListMissingCode: _list_missing_code,

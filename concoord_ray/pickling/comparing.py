@@ -247,7 +247,7 @@ def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None]:
 
     The order of a dict's items does not count. ``instead`` is as for ``digest``. Raises TooTangled or Unreadable.
     """
-    walk = _ExactWalk(instead)
+    walk = ExactWalk(instead)
     found = walk.hashed([value])
     if walk.is_as_before:
         return found, None
@@ -257,7 +257,7 @@ def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None]:
         return _hash([found]), None
 
 
-class _ExactWalk(_ContentWalk, WholeWalk):
+class ExactWalk(_ContentWalk, WholeWalk):
     """Walks over all of a value, for ``fingerprints``."""
 
     def __init__(self, instead: Instead) -> None:

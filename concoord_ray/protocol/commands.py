@@ -459,10 +459,16 @@ class Lookup(_Command, frozen=True, array_like=True, tag=9):
 
 
 class ListObjects(_Command, frozen=True, array_like=True, tag=10):
-    """Read: return every named object."""
+    """Read: return a page of the named objects, encoded as ([(id, name), ...], after, below).
+
+    ``after`` and ``below`` are those for the next page; ``after`` is 0 if there is none.
+    """
 
     #: Whether to return the objects without a name too.
     unnamed: bool = False
+    #: The page has only ids between these two. If ``below`` is 0, it is the id of the next new object.
+    after: int = 0
+    below: int = 0
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):
@@ -521,14 +527,16 @@ class Construct(_Command, frozen=True, array_like=True, tag=13):
 
 
 class ListUses(_Command, frozen=True, array_like=True, tag=14):
-    """Read: return who holds and who waits for what, as encoded ``reports.Uses``.
+    """Read: return a page of who holds and who waits for what, as (encoded ``reports.Uses``, the next ``after``).
 
-    With a ``session``, the result is that session's ``SessionUses``. ``limit`` bounds the number of objects listed, and
+    With a ``session``, the report is that session's ``SessionUses``. ``limit`` bounds the number of objects listed, and
     of the holders and waiters of each.
     """
 
     limit: int
     session: int = 0
+    #: The page has the objects with the next ids above this. The last page returns 0 for it.
+    after: int = 0
 
 
 class ListWaits(_Command, frozen=True, array_like=True, tag=61):
@@ -664,7 +672,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     name: str | None
     class_name: str
     methods: dict[str, int]
-    #: The constructor's arguments as text, by name. Arguments that cannot be compared as text are left out.
+    #: The constructor's arguments as text, by name (``pickling.arguments``).
     given: dict[str, str] = {}
     about: About = About()
     #: 1 at first, and one more with each upgrade.

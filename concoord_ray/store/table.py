@@ -17,6 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import Context
@@ -42,6 +43,7 @@ from concoord_ray.protocol.commands import (
     Construct,
     Create,
     DescribeObject,
+    ListObjects,
     MethodFlag,
     ObjectInfo,
     Outcome,
@@ -84,6 +86,9 @@ _GUARDED = int(MethodFlag.GUARDED)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _PROPERTY = int(MethodFlag.PROPERTY)
 
+#: A page of a listing looks at this many ids, and ends sooner if its names have this many characters.
+_PAGE_IDS, _PAGE_CHARACTERS = 2000, 100_000
+
 #: The most common answers.
 _NONE, _TRUE = Answer(PLAIN, encode_plain(None)), Answer(PLAIN, encode_plain(True))
 
@@ -113,6 +118,8 @@ class ObjectTable:
         #: Objects in which guarded calls wait.
         self._waiting: dict[int, None] = {}
         self._objects: dict[int, Record] = {}
+        #: The ids of all objects, and of some deleted ones, in ascending order. A page finds its beginning here.
+        self._ids: list[int] = []
         #: The group of each deleted object that a group still lists, by object id.
         self._deleted: dict[int, Group] = {}
         self._names: dict[str, int] = {}
@@ -124,7 +131,7 @@ class ObjectTable:
         self._objects = {record.info.object_id: record for record in sorted(records, key=attrgetter("info.object_id"))}
         self._names = {each.info.name: object_id for object_id, each in self._objects.items() if each.info.name}
         self._deleted = {object_id: group for group in self.groups() for object_id in group.deleted}
-        self.next_id, self._waiting = next_id, dict.fromkeys(waiting)
+        self.next_id, self._waiting, self._ids = next_id, dict.fromkeys(waiting), list(self._objects)
 
     def __len__(self) -> int:
         return len(self._objects)
@@ -181,9 +188,18 @@ class ObjectTable:
         """Return every named object, in order of creation."""
         return [self._objects[object_id].info for object_id in self._names.values()]
 
-    def every(self) -> list[ObjectInfo]:
-        """Return every object, in order of creation."""
-        return [record.info for record in self._objects.values()]
+    def page(self, command: ListObjects) -> bytes:
+        """Answer ``ListObjects``."""
+        below = command.below or self.next_id
+        start, end = bisect_right(self._ids, command.after), bisect_right(self._ids, below - 1)
+        found, room, after = [], _PAGE_CHARACTERS, 0
+        for after in self._ids[start : min(start + _PAGE_IDS, end)]:
+            info = self.info(after)
+            if info is not None and (info.name or command.unnamed):
+                found.append((after, info.name))
+                if (room := room - len(info.name or "")) < 0:
+                    break
+        return encode_message((found, after if after and after != self._ids[end - 1] else 0, below))
 
     def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
         """Return the objects that are loaded, and neither frozen nor suspended.
@@ -249,6 +265,7 @@ class ObjectTable:
 
     def _enter(self, record: Record) -> Record:
         info = record.info
+        self._ids.append(info.object_id)
         self._objects[info.object_id] = record.group.objects[info.object_id] = record
         if info.name is not None:
             self._names[info.name] = info.object_id
@@ -294,6 +311,8 @@ class ObjectTable:
         if record.info.name is not None:
             del self._names[record.info.name]
         self._waiting.pop(object_id, None)
+        if len(self._ids) > 2 * len(self._objects) + _PAGE_IDS:  # Only a copy of a dict gives its spare memory back.
+            self._objects, self._names, self._ids = dict(self._objects), dict(self._names), sorted(self._objects)
         group = record.group
         del group.objects[object_id]
         if group.objects:
@@ -649,6 +668,7 @@ class ObjectTable:
         new.codes = tuple(map(self.library.adopt, new.codes))
         self._names.update({each.info.name: object_id for object_id, each in new.objects.items() if each.info.name})
         self.next_id += len(new.objects) + len(new.deleted)
+        self._ids += sorted(new.objects)
         self._insert(new)
 
     def _insert(self, new: Group) -> None:

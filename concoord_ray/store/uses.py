@@ -1,7 +1,8 @@
 """Find the holders and waiters of all objects, for ``concoord.ps`` and ``concoord.inspect``.
 
 This takes the leader about a millisecond when ten thousand calls wait. It counts all of them, but lists at most
-``MOST_ROWS`` holders and waiters. The wait graph takes up to five times as long, if holders are waiting too.
+``MOST_ROWS`` holders and waiters. The wait graph takes up to five times as long, if holders are waiting too. Each
+object in use costs far more than a waiting call, so one read covers at most ``_MOST_OBJECTS`` of them.
 """
 
 from __future__ import annotations
@@ -22,23 +23,33 @@ from concoord_ray.store.sessions import Session
 
 #: The maximum number of holders and waiters that one answer lists.
 MOST_ROWS = 2_000
+_MOST_OBJECTS = 2_000
 #: Characters shown of an object's repr.
 _SHOWN = 2_000
 #: Characters shown of each attribute, if the object has no repr of its own.
 _BRIEF = 100
 
 
+def page_in_use(sessions: Iterable[Session], after: int) -> tuple[list[Primitive], int]:
+    """Return what these sessions use of the next objects above the id ``after``, and the next ``after``, or else 0."""
+    primitives = [each for each in in_use(sessions) if each.object_id > after]
+    if len(primitives) <= _MOST_OBJECTS:
+        return primitives, 0
+    last = sorted([each.object_id for each in primitives])[_MOST_OBJECTS - 1]
+    return [each for each in primitives if each.object_id <= last], last
+
+
 def uses(
-    sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None], limit: int, only: int | None = None
+    used: Iterable[Primitive], find: Callable[[int], ObjectInfo | None], limit: int, only: int | None = None
 ) -> tuple[int, tuple[ObjectUse, ...]]:
-    """Count the objects in which these sessions hold a grant or wait, and report on up to ``limit`` of the objects.
+    """Count the objects in whose ``used`` primitives somebody holds or waits, and report on up to ``limit`` of them.
 
     The objects with the most waiting calls come first. Each report lists at most ``limit`` holders and ``limit``
     waiters. If ``only`` is the id of a session, the reports list only the holders and waiters of that session. ``find``
     returns an object by its id.
     """
     by_object: dict[int, list[Primitive]] = {}
-    for primitive in _in_use(sessions):
+    for primitive in used:
         by_object.setdefault(primitive.object_id, []).append(primitive)
     waits = {
         object_id: sum(len(queue) for primitive in primitives for queue in primitive._wait_queues())
@@ -58,18 +69,19 @@ def uses(
 
 def use(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
     """Return the holders and waiters of one object, ``limit`` of each at most."""
-    primitives = [primitive for primitive in _in_use(sessions) if primitive.object_id == info.object_id]
+    primitives = [primitive for primitive in in_use(sessions) if primitive.object_id == info.object_id]
     return _use_of(info.object_id, info, primitives, limit)
 
 
 def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None]) -> WaitGraph:
     """Return the holds and waits of the callers that both wait and are waited for. Only those can be in a deadlock."""
     waiting = {session.id: session for session in sessions if session.parked}
-    contentions = [each for primitive in _in_use(waiting.values()) if (each := primitive._contention()) is not None]
+    found_in = filter(None, (primitive._contention() for primitive in in_use(waiting.values())))
+    contentions = list(islice(found_in, _MOST_OBJECTS))
     holders = {_key(held) for each in contentions for held in each.granter._held()[1]}
     holding_sessions = waiting.keys() & {session for session, _ in holders}
     suspects = holders.intersection(_key(each) for one in holding_sessions for each in waiting[one].parked.values())
-    room, is_complete, found = MOST_ROWS, True, []
+    room, is_complete, found = MOST_ROWS, next(found_in, None) is None, []
     for contention in contentions if suspects else ():
         held, needs = _among(contention, suspects)
         if needs and len(held) + len(needs) > room:
@@ -158,7 +170,7 @@ def _use_of(
     return ObjectUse(object_id, *_names(info), n_holders, n_waiting, *first)
 
 
-def _in_use(sessions: Iterable[Session]) -> dict[Primitive, None]:
+def in_use(sessions: Iterable[Session]) -> dict[Primitive, None]:
     """Return all primitives that these sessions hold or wait for, in deterministic order."""
     found: dict[Primitive, None] = {}
     for session in sessions:

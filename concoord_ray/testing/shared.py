@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import secrets
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
 import ray
 
 from concoord_ray.api import ensemble, module_handles
+from concoord_ray.client.listings import list_all
 from concoord_ray.cluster import records, settings
 from concoord_ray.cluster.attachment import attachment_to, detach
 from concoord_ray.config import Config
@@ -78,9 +80,9 @@ class SharedEnsembles:
         detach(name)  # The last test's session ends, with its calls.
         started = ensemble.init(name, acceptors=self._size, replicas=self._size)
         client = attachment_to(name).client
-        for info in client.call(ListObjects(unnamed=True), readonly=True):
+        for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
             with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
-                client.call(Delete(info.object_id))
+                client.call(Delete(object_id))
         records.set_job_default(ray.get_runtime_context().get_job_id(), name)
         self._module_objects.enter_context(module_handles.created_again(in_every_ensemble=False))
         return started

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray import objects
 from concoord_ray.api import decorator
 from tests.machine.log import Log, result
 
@@ -54,10 +57,44 @@ def test_get_if_exists_warns_if_a_condition_has_another_lock() -> None:
         conditions.remote(locks[1])
 
 
-def test_long_arguments_with_the_same_beginning_are_told_apart() -> None:
-    said = [decorator._argument_texts(objects.Counter, ("x" * 1000 + end,), {}) for end in "ab"]
-    assert said[0] != said[1]
-    assert len(said[0]["value"]) < 150
+@dataclass
+class Plan:
+    limits: Any
+
+
+_LONG = "x" * 1000
+
+
+@pytest.mark.parametrize("way", ["remote", "keyed"])
+@pytest.mark.parametrize(
+    ("first", "equal", "other"),
+    [
+        (5, 5.0, "5"),
+        (None, None, {}),
+        (f"{_LONG}a{_LONG}", f"{_LONG}a{_LONG}", f"{_LONG}b{_LONG}"),
+        ({"daily": 100, "on": {"a", "b"}}, {"on": {"b", "a"}, "daily": 100.0}, {"daily": 5, "on": {"a", "b"}}),
+        (Plan([*range(99), 1]), Plan([*range(99), 1]), Plan([*range(99), 2])),
+        (np.eye(99), np.asfortranarray(np.eye(99)), np.eye(99, k=1)),
+        (lambda x: x + 1, lambda x: x + 1, lambda x: x + 2),
+    ],
+    ids=lambda each: type(each).__name__,
+)
+def test_any_argument_that_differs_is_warned_of(way: str, first: Any, equal: Any, other: Any) -> None:
+    class Quota:
+        def __init__(self, plan: Any = (), *more: Any, **named: Any) -> None: ...
+
+    def creator(name: str) -> Any:
+        return getattr(concoord.replicated(Quota, name=name, get_if_exists=True), way)  # type: ignore[call-overload]
+
+    ways: dict[str, Callable[[Any], Any]] = {
+        "plan": creator("plan"),
+        "more": partial(creator("more"), 0),
+        "named": lambda value: creator("named")(any_name=value),
+    }
+    for name, create in ways.items():
+        assert create(first) == create(equal)  # A warning would be an error.
+        with pytest.warns(concoord.ArgumentsIgnored, match=f"(?s)with {name}=.{{1,120}}; {name}=.{{1,120}} is ignored"):
+            create(other)
 
 
 def clerk(greeting: str) -> Any:

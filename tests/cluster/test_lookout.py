@@ -51,7 +51,7 @@ def test_a_cluster_may_have_the_holders_that_are_not_listed(
 
 
 def test_a_cluster_may_hold_something_in_an_ensemble_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookout, "decode_uses", Mock(side_effect=QuorumLost))
+    monkeypatch.setattr(lookout, "all_uses", Mock(side_effect=QuorumLost))
     assert look().holds_here
     assert look().explain(Reason.HOLDERS, Wish.LEAVE) == "Something may still be held: the ensemble does not answer."
 

@@ -114,7 +114,7 @@ def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read(
 
 
 def slow_down_listings(seconds: float) -> None:
-    """Let the list of objects take as long in this executor as it does with a million objects."""
+    """Let the list of objects take this long in this executor."""
     list_objects = reads._HANDLERS[ListObjects]
 
     def slowly(*args: Any) -> Any:
@@ -135,7 +135,7 @@ def test_leaders_do_not_pass_a_slow_listing_around() -> None:
         here.create(Crowd, 6.0)
         until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
         old = leader_of(here)
-        assert here.client.submit(ListObjects(), readonly=True).result(PATIENCE_S) == []
+        assert here.client.submit(ListObjects(), readonly=True).result(PATIENCE_S)
         assert leader_of(here) is old
 
 

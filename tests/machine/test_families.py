@@ -9,11 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
+from concoord_ray.client.listings import list_all
 from concoord_ray.machine.freezing import freeze
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import BoundedSemaphore, Condition, RateLimiter, RLock, RWLock, Semaphore
 from concoord_ray.objects.locks import Lock
-from concoord_ray.protocol.commands import Call, CallKey, Cancel, CloseSession, Delete, FaultKind, Resume
+from concoord_ray.protocol.commands import Call, CallKey, Cancel, CloseSession, Delete, FaultKind, ListObjects, Resume
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.store.table import refuse
 from tests.machine.log import Client, Handle, Log, calling, creation, describe, error, refused, result, upgrading
@@ -37,7 +38,7 @@ def ask(client: Client, *call: Any, **more: Any) -> Any:
 
 
 def names(log: Log) -> list[str | None]:
-    first, second = ([info.name for info in machine.objects.every()] for machine in log.machines)
+    first, second = ([name for _, name in list_all(each.objects.page, ListObjects(True))] for each in log.machines)
     assert first == second
     return first
 
@@ -282,6 +283,16 @@ def test_a_replay_gives_the_same_ids_although_a_quarantined_lock_is_not_dropped(
     assert client.call(later, "add") == 1
     client.ask(Resume(lock))
     assert ask(client, locks, 1, "acquire", False) is False
+
+
+def test_a_creation_uses_up_its_id_even_if_a_key_among_its_arguments_is_refused(log: JudgedLog, client: Client) -> None:
+    """A replay may have another outcome, and must still give later objects their ids."""
+    locks, steps = family(client, Lock), []
+    for family_id in (locks, 999):
+        before = log.machines[0].objects.next_id
+        reply = client.ask(replace(creation(Condition, Handle((family_id, "1"))), family_keys=((family_id, "1"),)))
+        steps.append(log.machines[0].objects.next_id - before)
+    assert (refused(reply), steps) == ("NoSuchObject", [2, 2])
 
 
 def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from concoord_ray.client.listings import list_all
 from concoord_ray.objects import Counter, Lock, Queue, Semaphore
 from concoord_ray.pickling import values
 from concoord_ray.pickling.resolving import ClassTable
@@ -95,7 +96,23 @@ def test_named_objects_are_listed_in_the_order_of_their_creation() -> None:
     client.create(Counter)
     client.send(Delete(first))
     client.create(Counter, name="b")
-    assert [info.name for info in result(read(log, ListObjects()))] == ["a", "b"]
+    assert [name for _, name in list_all(lambda page: result(read(log, page)), ListObjects())] == ["a", "b"]
+
+
+def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.store.table._PAGE_IDS", 3)
+    log = Log()
+    client = log.open()
+    ids = {str(number): client.create(Counter, name=str(number)) for number in range(20)}
+
+    def read_page(command: Any) -> Any:
+        page = result(read(log, command))
+        for name in [str(number) for number in range(20) if number % 4]:
+            client.ask(Delete(ids[name]))
+            ids[name] = client.create(Counter, name=name)
+        return page
+
+    assert [int(name) for _, name in list_all(read_page, ListObjects())] == [0, 1, 2, 4, 8, 12, 16]
 
 
 def test_object_ids_are_never_reused() -> None:

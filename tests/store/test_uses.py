@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
 import pytest
 
+from concoord_ray.client.listings import all_uses
 from concoord_ray.objects import Condition, Lock, Queue, RWLock, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import Command, DescribeObject, EndSession, Entry, ListUses, encode_message
 from concoord_ray.protocol.reports import SessionUses, Uses, decode_report, decode_session_uses, decode_uses
@@ -35,18 +40,24 @@ class Sour:
         raise ValueError("not today")
 
 
-def ask(log: Log, command: Command) -> bytes:
+def ask(log: Log, command: Command) -> Any:
     """Return the result of a read, which must be the same on both replicas."""
     replies = [executor.read(Entry(9, -1, (), encode_message(command))) for executor in log.machines]
     assert replies[0] is not None
     assert replies[0] == replies[1]
-    found = result(replies[0])
-    assert isinstance(found, bytes)
-    return found
+    return result(replies[0])
 
 
 def uses(log: Log, limit: int = 10) -> Uses:
-    return decode_uses(ask(log, ListUses(limit)))
+    """Return the report, which must be the same if each page has one object, but for the order of equals."""
+    whole = all_uses(partial(ask, log), ListUses(limit), decode_uses)
+    with patch("concoord_ray.store.uses._MOST_OBJECTS", 1):
+        paged = all_uses(partial(ask, log), ListUses(limit), decode_uses)
+    assert (paged.n_used, [each.n_waiting for each in paged.used]) == (
+        whole.n_used,
+        [each.n_waiting for each in whole.used],
+    )
+    return whole
 
 
 @pytest.fixture
@@ -215,7 +226,7 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
     next_one.park(lock, "acquire")
     next_one.park(lock, "acquire")
 
-    seen = decode_session_uses(ask(log, ListUses(10, stuck.session)))
+    seen = all_uses(partial(ask, log), ListUses(10, stuck.session), decode_session_uses)
     assert (held := end(operator, stuck.session)) == seen
     assert (held.process, held.n_waiting, held.n_used) == ("a test", 1, 2)
     assert [(each.name, each.n_holders, each.n_waiting) for each in held.used] == [("ledger", 1, 0), ("other", 0, 1)]
