@@ -52,6 +52,8 @@ class RunInfo(msgspec.Struct, frozen=True):
     settings: dict[str, int | float] = {}
     #: A hash of its secret, by which another cluster knows whether its own clients can call this run.
     secret_id: str = ""
+    #: The URL at which it has the archive, by which a copy is recognized. Releases up to 0.2.0 wrote none.
+    url: str = ""
 
     @property
     def config(self) -> Config:

@@ -68,6 +68,8 @@ logger = logging.getLogger(__name__)
 _ROUND_S, _HURRIED_S, _RESTING_S = 0.5, 0.2, 2.0
 #: How long a cluster waits for the owner's secret, and how often it repeats a request, which another may have replaced.
 _ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
+#: How long it waits if the owner has the archive at another URL, so that this one is probably a copy.
+_COPY_TIMEOUT_S = 10.0
 #: How often a guest writes its offer, whose addresses may change, and how long it waits for members that have run.
 _OFFER_INTERVAL_S, _RESTART_TIMEOUT_S = 15.0, 2.0
 #: The time for starting members, and for downloading and restoring the state. After it the liaison tries again.
@@ -97,13 +99,29 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, u
         inherited = config if look.last is None else _inherited(config, given, look.last)
         if (planned := _plan_of(step, name, inherited, place.cluster, b"", look.last, until_s)) is not None:
             return _placed(Run(planned), place, step, look.last)
-        if time.monotonic() > until_s:
-            raise ConfigurationError(
-                f"{lookout.chain} belongs to an ensemble that runs in another cluster, which has not answered this "
-                f"cluster's request to join. Look at concoord.status({name!r}) there: its head node needs access to "
-                f"the store too."
-            )
+        assert look.last is not None
+        now = Look(lookout, None, until_s)
+        is_same_run = now.last and now.last.owner == look.last.owner and now.last.kind is not LinkKind.RELEASE
+        is_in_vain = is_same_run and (now.is_silent or _has_other_url(look.last, config.archive)) and now.owner_answers
+        if is_in_vain or time.monotonic() > until_s:
+            raise _unanswered(lookout, look.last)
     return None
+
+
+def _has_other_url(link: ChainLink, url: str) -> bool:
+    """Return whether a link was written to another URL. It has been copied, unless both are names of one place."""
+    return link.owner.url not in ("", url)
+
+
+def _unanswered(lookout: Lookout, last: ChainLink) -> ConfigurationError:
+    """Return the error for an owner that runs, and has not answered a request to join."""
+    name, url = lookout.name, lookout.config.archive
+    verdict = f"is a copy of {last.owner.url}/{name}" if _has_other_url(last, url) else "may be a copy of an archive"
+    return ConfigurationError(
+        f"{lookout.chain} {verdict}: its ensemble still runs on {_hosts(last)}, and does not answer here. To start "
+        f"another ensemble from a copy, call concoord.recover({name!r}, source={url!r}, archive=...) with a new "
+        f"URL, or '' for none. If it is no copy, see concoord.status({name!r}) there: its head needs the store too."
+    )
 
 
 def recovery_run(plan: Plan, old: Plan | None, until_s: float) -> Run:
@@ -204,7 +222,8 @@ def _plan_of(
             f"archive=..., force=True). To start from the archive, move {config.storage}/{name} away on every node."
         )
     if step.secret is not Secret.KEPT:
-        secret = _join(chain, last, step.standing) if last and step.secret is Secret.ASKED else records.new_secret()
+        is_asked = step.secret is Secret.ASKED
+        secret = _join(chain, config.archive, last, step.standing) if last and is_asked else records.new_secret()
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:
@@ -218,11 +237,12 @@ def _plan_of(
     return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, data_name, cluster)
 
 
-def _join(chain: Chain, link: ChainLink, part: Standing) -> bytes:
+def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:
     """Ask a link's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
     from concoord_ray.archive.admission import Applicant  # noqa: PLC0415  # Its ciphers would slow every start.
 
-    applicant, until_s = Applicant(chain.bucket, link.owner.run_id), time.monotonic() + _ANSWER_TIMEOUT_S
+    timeout_s = _COPY_TIMEOUT_S if _has_other_url(link, url) else _ANSWER_TIMEOUT_S
+    applicant, until_s = Applicant(chain.bucket, link.owner.run_id), time.monotonic() + timeout_s
     owner, ask_at_s = link.owner, 0.0
     while (secret := applicant.secret()) is None:
         if time.monotonic() >= ask_at_s:

@@ -46,7 +46,8 @@ def run_info(boot: Boot) -> RunInfo:
     """Return the description of this run that each of its links carries as ``owner``."""
     identity = boot.run_id, boot.ensemble, boot.generation, boot.data_name or boot.ensemble
     secret_id = blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest()
-    return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(boot.config), secret_id)
+    config = boot.config
+    return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(config), secret_id, config.archive)
 
 
 def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:

@@ -154,7 +154,7 @@ def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> Worl
     ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name
     data_name = old.data_name if old and step.source is Source.DISKS else name
     keeps_s = max(place.run.retention_s if place.run else own.retention_s, step.least_retention_s)
-    run = Run(name, ensemble, step.above_generation + 1, data_name, 0, "", (), secret[step.secret] or "", keeps_s)
+    run = Run(name, ensemble, step.above_generation + 1, data_name, 0, "", (), secret[step.secret] or "", "", keeps_s)
     if place.run and own.was_guest and not world.has_failed:
         check((run.ensemble, run.secret_id) == (place.run.ensemble, place.run.secret_id), "S7: sessions end")
     if step.standing is Standing.CLAIMING and last and step.source is not Source.RECOVERY:

@@ -122,6 +122,18 @@ def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
     assert re.search(text, caplog.text)
 
 
+@pytest.mark.parametrize(("url", "text"), [("s3://live", "is a copy of s3://live/default"), ("", "may be a copy")])
+def test_a_start_from_a_copy_of_a_living_owners_archive_says_so(
+    config: Config, monkeypatch: pytest.MonkeyPatch, url: str, text: str
+) -> None:
+    written_by(config, replace(OTHER_OWNER, url=url, settings={} if url else OTHER_OWNER.settings))
+    monkeypatch.setattr(ownership, "members_answer", lambda *_: True)
+    monkeypatch.setattr(liaison, "_COPY_TIMEOUT_S" if url else "_ANSWER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(liaison, "_ASK_AGAIN_S", 0.0)
+    with pytest.raises(concoord.ConfigurationError, match=rf"{text}.*recover\('default', source='{config.archive}'"):
+        concoord.init(archive=config.archive, timeout_s=1000)
+
+
 def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
