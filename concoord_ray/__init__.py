@@ -12,6 +12,7 @@ import sys
 from importlib import import_module
 from typing import Any
 
+from concoord_ray import exit_hook
 from concoord_ray.aliases import AliasFinder
 
 _STUB = (pkgutil.get_data(__name__, "__init__.pyi") or b"").decode()
@@ -40,3 +41,4 @@ def __dir__() -> list[str]:
 
 
 sys.meta_path.insert(0, AliasFinder())
+exit_hook.install()

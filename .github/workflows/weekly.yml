@@ -35,7 +35,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [deployments, examples, sim-mutants]
+        section: [deployments, examples, pythons, sim-mutants]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -14,7 +14,6 @@ import os
 import re
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from concoord_ray.disk.files import make_directory, sync, sync_directory
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
@@ -141,7 +141,7 @@ class Bucket:
         try:
             if isinstance(found := self._request("read", key, get_small), bytes):
                 return found
-            with ThreadPoolExecutor(_PARTS_AT_ONCE, "concoord-archive") as pool:
+            with ThreadPool(_PARTS_AT_ONCE, "concoord-archive") as pool:
                 return b"".join(pool.map(partial(get_part, size=found), range(0, found, _PART_BYTES)))
         except FileNotFoundError:
             return None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import datetime, timezone
 from typing import NamedTuple
@@ -33,6 +32,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment, encode_segment
 from concoord_ray.protocol.snapshots import header
+from concoord_ray.thread_pool import ThreadPool
 
 _LOG, _SNAPSHOTS, _FENCED = "log", "snapshots", "fenced"
 #: The number of links that a restore downloads at once.
@@ -160,7 +160,7 @@ class Chain:
             )
         numbers = range(link.first_link, link.number + 1)
         segments = []
-        pool = ThreadPoolExecutor(AT_ONCE, "concoord-archive")
+        pool = ThreadPool(AT_ONCE, "concoord-archive")
         try:
             snapshot = pool.submit(self._snapshot, link.snapshot)
             for done, each in enumerate(pool.map(self.read, numbers), 1):

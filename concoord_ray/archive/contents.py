@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 import msgspec
@@ -11,6 +10,7 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, ChainLink, LinkKind
 from concoord_ray.errors import StorageCorrupt
+from concoord_ray.thread_pool import ThreadPool
 
 #: The number of links that are downloaded at once.
 _AT_ONCE = 16
@@ -68,7 +68,7 @@ def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
             return None
 
     keys, oldest = chain.snapshot_keys(), chain.oldest(last)
-    with ThreadPoolExecutor(_AT_ONCE, "concoord-archive") as pool:
+    with ThreadPool(_AT_ONCE, "concoord-archive") as pool:
         links = dict(zip(keys, pool.map(read, keys.values()), strict=True))
     after_gaps = {each.number: each for each in links.values() if each and each.follows_gap}
     before_gaps = ((read(number - 1), link) for number, link in after_gaps.items() if number > oldest.number)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -14,6 +13,7 @@ from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.clocks import jump_text
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment
+from concoord_ray.thread_pool import ThreadPool
 
 _OnProgress = Callable[[str, int, int], None]
 
@@ -79,7 +79,7 @@ class _Search:
         """Work out the stretches of the links up to ``last``, which release 0.1.0 has written. That reads them all."""
         found: list[Stretch] = []
         numbers = range(self._first, last + 1)
-        with ThreadPoolExecutor(AT_ONCE, "concoord-archive") as pool:
+        with ThreadPool(AT_ONCE, "concoord-archive") as pool:
             for done in range(0, len(numbers), 4 * AT_ONCE):
                 self._progress("Looking for the time", done, len(numbers))
                 for link in filter(None, pool.map(self._find, numbers[done : done + 4 * AT_ONCE])):

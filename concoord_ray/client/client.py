@@ -46,6 +46,7 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.commands import Command, SetLease
 from concoord_ray.roles.directory import Boot, Directory, Discovery
+from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
@@ -137,6 +138,7 @@ class Client:
         self._is_ending = False
         self._is_asking = False
         self._loop = new_event_loop()
+        self._loop.set_default_executor(ThreadPool())
         self._coalescer = coalescer_of(self._loop)
         #: Other threads call the methods of this object through ``on_loop``.
         self.tracker = CallTracker(

@@ -31,6 +31,7 @@ from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.commands import REFUSED, Entry
 from concoord_ray.protocol.messages import Burst, Busy, NotLeader, Read, Reply, Request
 from concoord_ray.roles.wire import decode, encode
+from concoord_ray.thread_pool import is_exit_error
 
 logger = logging.getLogger(__name__)
 
@@ -225,5 +226,11 @@ def in_background(function: Callable[..., object], *arguments: object) -> None:
 
     ``Thread.start`` would wait. That can deadlock: the garbage collector may run a finalizer on the new thread, and the
     finalizer may make a call that needs the waiting thread.
+
+    While Python 3.12 exits it starts no threads, and the function does not run. Calls that have begun do not need it.
     """
-    _thread.start_new_thread(function, arguments)
+    try:
+        _thread.start_new_thread(function, arguments)
+    except RuntimeError as error:
+        if not is_exit_error(error):
+            raise

@@ -165,7 +165,7 @@ class Attachment:
         return False
 
     def _start_gateway(self) -> None:
-        if self.is_usable() and threading.main_thread().is_alive():
+        if self.is_usable():
             self._find_or_start_gateway()
 
     def _find_or_start_gateway(self) -> Any:
@@ -185,8 +185,7 @@ class _OwnDiscovery(RayDiscovery):
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        is_ending = not threading.main_thread().is_alive()  # Then asyncio's thread pool takes no more work.
-        return await super().registries() if ray_worker_id() == self._worker_id and not is_ending else {}
+        return await super().registries() if ray_worker_id() == self._worker_id else {}
 
 
 _attachments: dict[str, Attachment] = {}
@@ -299,7 +298,7 @@ def _is_meant(known: Attachment, ensemble: str | None, clients_id: str | None) -
 
 def _is_current(plan: Plan, worker_id: bytes) -> bool:
     """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
-    if ray_worker_id() != worker_id or not threading.main_thread().is_alive():
+    if ray_worker_id() != worker_id:
         return True
     run = records.find_for_clients(plan)
     return run is not None and run.phase is not records.Phase.ENDING

@@ -2,14 +2,19 @@
 
 A driver that has started its own Ray stops the ensembles with archives, which releases those archives. Any other driver
 waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
+
+``leave`` runs at exit, and from ``exit_hook`` in ``ray.shutdown``. At exit Python may refuse new threads, so nothing
+here may attach to an ensemble, or use another pool than ``thread_pool``.
 """
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import logging
 import os
 import time
+from collections.abc import Iterator
 
 import ray
 
@@ -22,7 +27,7 @@ from concoord_ray.cluster.settings import variable_of
 from concoord_ray.cluster.wishes import stop
 from concoord_ray.errors import ConcoordError
 from concoord_ray.ray_private.cluster import has_started_gcs
-from concoord_ray.ray_private.worker import before_shutdown, is_worker, worker_id
+from concoord_ray.ray_private.worker import is_worker, worker_id
 
 logger = logging.getLogger(__name__)
 
@@ -51,38 +56,51 @@ def _is_in_environment() -> bool:
     return bool(os.environ.get(variable_of("archive"), "").strip())
 
 
-def _leave() -> None:
+def leave() -> None:
+    """Bring the archives up to date, once for each connection to Ray. Failures are logged, and not raised."""
     global _left_id  # noqa: PLW0603
     if os.getpid() != _PID or worker_id() in (b"", _left_id) or is_worker():
         return
     _left_id = worker_id()
-    is_attached = any(each.plan.config.archive and each.is_usable() for each in attachments())
-    if not (is_attached or _watched_id == worker_id() or _is_in_environment()):
+    context = ray.get_runtime_context()
+    # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
+    is_observer = context.namespace == records.NAMESPACE
+    attached = [each for each in attachments() if each.plan.config.archive and each.is_usable()]
+    for each in () if is_observer else attached:  # This needs no Ray, which the same signal may be ending.
+        with _logged(f"ends before the archive of {each.plan.name!r} has its calls"):
+            if not _is_released(each.plan):
+                await_archive(each.client, _FLUSH_TIMEOUT_S)
+    is_own = has_started_gcs(context.get_session_name())
+    if not (is_own or attached or _watched_id == worker_id() or _is_in_environment()):
         return
-    is_last = _has_started_ray()
-    # The ``concoord`` command uses this namespace. It only observes the ensembles, so it does not wait for an archive.
-    if not is_last and ray.get_runtime_context().namespace == records.NAMESPACE:
-        return
-    for plan in records.find_plans():
-        try:
-            if plan.config.archive:
-                _leave_run(plan, is_last=is_last)
-        except ConcoordError as error:
-            logger.critical("this driver ends before the archive has all that was acknowledged: %s", error)
+    with _logged("cannot find the cluster's archives, which may lack the last calls"):
+        is_last = is_own and len(actors.alive_nodes()) == 1
+        for plan in records.find_plans() if is_last or not is_observer else ():
+            with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
+                if plan.config.archive:
+                    _leave_run(plan, is_last=is_last)
 
 
 def _leave_run(plan: Plan, *, is_last: bool) -> None:
-    until_s = time.monotonic() + (_RELEASE_TIMEOUT_S if is_last else _FLUSH_TIMEOUT_S)
-    if records.is_guest(plan) and not _is_released(plan):
-        for each in attachments():
-            if each.plan.clients_id == plan.clients_id and each.is_usable():
-                await_archive(each.client, _FLUSH_TIMEOUT_S)
+    """Stop an ensemble, or have it save a snapshot. No step depends on the success of those before it."""
+    with _logged(f"cannot close its session in {plan.name!r}, which ends with its lease"):
+        detach(plan.name)
     if is_last:
-        detach(plan.name)
-        stop(plan, until_s)
+        with _logged(f"cannot stop {plan.name!r} in order, and tries to release its archive all the same"):
+            stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
+        if (run := records.find_current(plan)) is not None:
+            ownership.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
     elif records.find_view(plan) is not None:
-        detach(plan.name)
-        ownership.checkpoint(plan, until_s, _SNAPSHOT_BYTES)
+        ownership.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
+
+
+@contextlib.contextmanager
+def _logged(failure: str) -> Iterator[None]:
+    """Log an exception of the block as "this driver <failure>", and go on after the block."""
+    try:
+        yield
+    except Exception as error:
+        logger.critical("this driver %s: %s", failure, error, exc_info=not isinstance(error, ConcoordError))
 
 
 def _is_released(plan: Plan) -> bool:
@@ -90,10 +108,4 @@ def _is_released(plan: Plan) -> bool:
     return (last := ownership.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
 
 
-def _has_started_ray() -> bool:
-    """Return whether the cluster is this process's own: it has one node, and its GCS is a child of this process."""
-    return has_started_gcs(ray.get_runtime_context().get_session_name()) and len(actors.alive_nodes()) == 1
-
-
-atexit.register(_leave)  # It runs before the handlers of Ray and of the attachments, which were registered earlier.
-before_shutdown(_leave)
+atexit.register(leave)  # It runs before the handlers of Ray and of the attachments, which were registered earlier.

@@ -13,7 +13,6 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -25,6 +24,7 @@ from concoord_ray.errors import QuorumLost
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.ray_private.worker import before_disconnect, counts_references, new_token
+from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ class Lifeline:
             return None
         is_counted = counts_references()
         if not self._is_permanent and (self._sent_token is None or not is_counted):
-            with ThreadPoolExecutor(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
+            with ThreadPool(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
                 client = other_thread.submit(attachment).result().client
             with self._lock:
                 if self._sent_token is None or not is_counted:

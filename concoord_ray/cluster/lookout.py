@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
@@ -27,6 +27,7 @@ from concoord_ray.protocol.commands import ListUses
 from concoord_ray.protocol.reports import Uses, decode_uses
 from concoord_ray.ray_private.cluster import draining_nodes
 from concoord_ray.roles.directory import ArchiveReport
+from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
     from concoord_ray.archive.admission import Doorkeeper
@@ -63,7 +64,7 @@ def is_guest_starting(plan: Plan) -> bool:
 def find_ready_guest(plan: Plan) -> Successor | None:
     """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
     offers = _find_offers(plan)
-    with ThreadPoolExecutor() as threads:
+    with ThreadPool() as threads:
         answering = threads.map(lambda each: ownership.members_answer(each.members, plan.ensemble), offers)
         return next((each for each, answers in zip(offers, answering, strict=True) if answers), None)
 
@@ -257,7 +258,7 @@ class Look(Seen):
         if self.last is None:
             return f"{self._lookout.chain} has been deleted, and its owner has not written it again."
         try:  # A mismatch is only a hint, because another program may have the port of a member that has died.
-            with ThreadPoolExecutor() as threads:
+            with ThreadPool() as threads:
                 list(threads.map(check_tls, (Address(host, port) for _, host, port in self.last.members)))
             mismatch = ""
         except ConfigurationError as error:

@@ -5,13 +5,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import as_completed
 from typing import Any
 
 from concoord_ray.archive.chain import Chain, time_text
@@ -21,16 +20,17 @@ from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restoring import Restored
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.knock import answers
+from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import ArchiveReport, MemberReport
+from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.05
 _PROGRESS_INTERVAL_S = 0.5
-_PROBE_TIMEOUT_S = 3.0
+_PROBE_TIMEOUT_S, _PROBES_AT_ONCE = 3.0, 32
 #: How long to wait for a leader that can write to the archive, before the reason is reported.
 _PATIENCE_S = 15.0
 
@@ -46,16 +46,12 @@ def chain_of(plan: Plan) -> Chain:
 
 def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
     """Return whether any of these members of an ensemble still listens."""
-
-    async def ask() -> bool:
-        asked = [answers(Address(host, port), ensemble, _PROBE_TIMEOUT_S) for _, host, port in members]
-        for each in asyncio.as_completed(asked):
-            if await each:
-                return True
-        return False
-
-    with ThreadPoolExecutor(1) as other_thread:  # The calling thread may be running an event loop.
-        return other_thread.submit(asyncio.run, ask()).result()
+    pool = ThreadPool(_PROBES_AT_ONCE, "concoord-probe")
+    try:
+        probes = [pool.submit(is_member, Address(host, port), ensemble, _PROBE_TIMEOUT_S) for _, host, port in members]
+        return any(each.result() for each in as_completed(probes))
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.
 
 
 def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:

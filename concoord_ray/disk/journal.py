@@ -39,6 +39,7 @@ from concoord_ray.disk.files import machine_faults
 from concoord_ray.disk.scratch import ScratchDirectory, tail_of
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Accepted, Joined, Record, Truncated
+from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +105,7 @@ class Journal:
         self._limits = limits
         self._scratch = ScratchDirectory(directory)
         self._file = _JournalFile(self._scratch, limits.reserved_bytes)
-        self._thread: futures.Executor = futures.ThreadPoolExecutor(1, "concoord-journal")
+        self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
         place = "" if os.path.lexists(tail_of(directory, "")) else shared_memory
         self._tail = _Tail(tail_of(directory, place), incarnation, limits.ring_bytes)

@@ -1,22 +1,47 @@
-"""Find out whether this process and a server disagree about TLS. The server may be one of ours, or Ray's GCS.
+"""Probe a server without the ensemble's secret: is it a member, and do its TLS settings match this process's?
 
-A connection with wrong TLS settings mostly just closes, as if the server had died, and Ray retries it for minutes.
+A connection with wrong TLS settings mostly just closes, as if the server had died, and Ray retries it for minutes. So
+``check_tls`` serves for Ray's GCS too.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ipaddress
+import secrets
 import socket
 import ssl
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import Address, from_environment
+from concoord_ray.net.frames import HEADER_BYTES, frame
+from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, RefusalReason, from_environment
+from concoord_ray.paxos.messages import Member, Role
 
 _TIMEOUT_S = 2.0
 #: The first byte of a TLS alert, and of a TLS handshake.
 _TLS_RECORDS = (b"\x15", b"\x16")
+_MOST_BYTES = 4096
+#: A probe's handshake uses a wrong secret, so it always fails. These reasons show that a member has answered, and that
+#: it may belong to the ensemble.
+_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, RefusalReason.PYTHON)
+
+
+def is_member(address: Address, ensemble: str, timeout_s: float) -> bool:
+    """Return whether a member answers at ``address`` in time, and does not say that it belongs to another ensemble."""
+    contexts = from_environment()
+    handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32))
+    try:
+        with (
+            socket.create_connection(address, timeout_s) as plain,
+            contexts[1].wrap_socket(plain) if contexts else plain as connection,
+            connection.makefile("rb") as stream,
+        ):
+            connection.sendall(frame(handshake.start()))
+            size_bytes = int.from_bytes(stream.read(HEADER_BYTES), "big")
+            return 0 < size_bytes <= _MOST_BYTES and handshake.receive(stream.read(size_bytes)).refusal in _OF_MEMBER
+    except OSError:
+        return False
 
 
 def check_tls(address: Address, *, is_name_checked: bool = False) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 import ray
 
 from concoord_ray.ray_private import IN_TRIAL, cluster, find, worker
+from concoord_ray.ray_private.shutdown import disconnecting_function
 
 #: The newest release of Ray that the tests have passed with.
 NEWEST_TESTED = (2, 61)
@@ -152,7 +153,7 @@ _AUTOSCALER = (
 _TRIALS: dict[Callable[[], object], str] = {
     _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
     lambda: worker.task_attempt() >= 0: "a task that is retried in the same worker has the locks of its last attempt",
-    worker.disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
+    disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
     _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
     _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",

@@ -150,38 +150,6 @@ def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
     return False, None
 
 
-def before_shutdown(leave: Callable[[], None]) -> None:
-    """Call ``leave`` in every ``ray.shutdown``, by whatever name it is called, while all of Ray still works.
-
-    Ray has no hook for that, so this wraps the first function of Ray that ``ray.shutdown`` calls to disconnect.
-
-    If Ray's internals change: ``ray.shutdown`` itself is replaced. ``leave`` is then not called by a ``shutdown`` that
-    was imported from ``ray`` earlier.
-    """
-    try:
-        module, name = disconnecting_function()
-    except signs_of_change():
-        module, name = ray, "shutdown"
-    disconnect = getattr(module, name)
-
-    @functools.wraps(disconnect)
-    def leave_first(*arguments: Any, **more: Any) -> Any:
-        try:
-            leave()
-        finally:
-            disconnect(*arguments, **more)
-
-    setattr(module, name, leave_first)
-
-
-def disconnecting_function() -> tuple[Any, str]:
-    """Return the module and name of the function by which ``ray.shutdown`` disconnects. Raises if there is none."""
-    shutdown = inspect.unwrap(find(_WORKER, "shutdown"))
-    if "disconnect" not in shutdown.__code__.co_names or "disconnect" not in shutdown.__globals__:
-        raise AttributeError("ray.shutdown calls no function 'disconnect'")
-    return sys.modules[shutdown.__module__], "disconnect"
-
-
 # ObjectRefs.
 
 

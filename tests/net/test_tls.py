@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net import connection, handshake, knock, peers
+from concoord_ray.net import connection, handshake, peers, probe
 from concoord_ray.net.handshake import Address, RefusalReason
 from concoord_ray.net.peers import Dialer, Listener
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Recorder, Stranger, run, until
@@ -186,7 +187,7 @@ def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
     assert "It looks like TLS: set Ray's RAY_USE_TLS alike" in caplog.text
 
 
-def test_a_member_answers_a_knock_over_tls(new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path) -> None:
+def test_a_member_answers_a_probe_over_tls(new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path) -> None:
     use(monkeypatch, certificates)
     contexts = handshake.from_environment()
     assert contexts is not None
@@ -194,7 +195,7 @@ def test_a_member_answers_a_knock_over_tls(new_loop: Loop, monkeypatch: pytest.M
     async def main() -> None:
         async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
             address = await listener.start("127.0.0.1", 0)
-            assert await knock.answers(address, REPLICA.ensemble, 20.0)
-            assert not await knock.answers(address, "another", 20.0)
+            assert await asyncio.to_thread(probe.is_member, address, REPLICA.ensemble, 20.0)
+            assert not await asyncio.to_thread(probe.is_member, address, "another", 20.0)
 
     run(new_loop, main())

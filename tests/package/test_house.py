@@ -88,6 +88,12 @@ def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:
     assert users == {"concoord_ray/pickling/cloudpickle_private.py"}
 
 
+def test_the_only_thread_pool_is_the_one_that_works_at_exit(nodes: Nodes) -> None:
+    named = ((where, {getattr(node, "id", ""), getattr(node, "attr", "")}) for where, node in nodes)
+    users = {where.partition(":")[0] for where, names in named if "ThreadPoolExecutor" in names}
+    assert users == {"concoord_ray/thread_pool.py"}
+
+
 def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:
     texts = [path for path in files() if path.suffix in {".py", ".toml", ".md", ".yaml", ".txt", ".sh", ""}]
     found = [

@@ -1,0 +1,37 @@
+"""A thread pool that still works while the interpreter exits.
+
+Python stops all thread pools when the main thread ends, before it waits for other threads and runs ``atexit`` handlers.
+Python 3.12 then refuses new threads too. But calls go on in those threads, and a driver releases its archives in such a
+handler. So this is the only pool that the package uses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+_Result = TypeVar("_Result")
+
+
+def is_exit_error(error: RuntimeError) -> bool:
+    """Return whether Python has refused a thread, or work for a pool, because the interpreter is exiting."""
+    return "interpreter shutdown" in str(error)
+
+
+class ThreadPool(ThreadPoolExecutor):
+    """Runs work on its threads, and on the submitting thread once the interpreter is exiting."""
+
+    def submit(self, function: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
+        """Start a call, and return its future."""
+        try:
+            return super().submit(function, *args, **kwargs)
+        except RuntimeError as error:
+            if not is_exit_error(error):
+                raise
+        future: Future[_Result] = Future()
+        try:
+            future.set_result(function(*args, **kwargs))
+        except Exception as error:
+            future.set_exception(error)
+        return future
