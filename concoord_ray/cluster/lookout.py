@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from functools import cached_property, partial
-from functools import cached_property
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
