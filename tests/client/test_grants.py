@@ -41,7 +41,7 @@ KINDS = [
     Kind(cls, name, how)
     for cls in dict.fromkeys(objects.PLAIN.values())
     for name, how in with_declarations(About(), cls, method_flags(cls)).in_caller.items()
-    if isinstance(how, BlockCalls)
+    if isinstance(how, BlockCalls) and how.leave
 ]
 
 
