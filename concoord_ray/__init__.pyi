@@ -85,6 +85,7 @@ from concoord_ray.protocol.deliveries import Delivery as Delivery
 from concoord_ray.protocol.deliveries import QueueStats as QueueStats
 from concoord_ray.protocol.snapshots import SnapshotFailed as SnapshotFailed
 from concoord_ray.protocol.snapshots import SnapshotUnusable as SnapshotUnusable
+from concoord_ray.runtime.context import key as key
 from concoord_ray.runtime.context import now as now
 from concoord_ray.runtime.context import random as random
 from concoord_ray.runtime.methods import blocking as blocking

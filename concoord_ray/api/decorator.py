@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from numbers import Real
 from types import FrameType, FunctionType
 from typing import (
     TYPE_CHECKING,
@@ -73,6 +74,7 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     encode_message,
 )
+from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations
@@ -108,6 +110,10 @@ class ReplicatedClass(Generic[P, H_co]):
                 f'lifetime={lifetime!r}: write lifetime="detached", or remove it. An object with a name exists until '
                 f"concoord.delete(handle)."
             )
+        ttl = options.get("idle_ttl")
+        if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, Real) or not 0 < float(ttl) <= 1e9):
+            raise ConfigurationError(f"idle_ttl={ttl!r}: give a positive number of seconds, at most 1e9.")
+        self._idle_ttl_s = None if ttl is None else float(ttl)
 
     def __repr__(self) -> str:
         return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
@@ -140,8 +146,9 @@ class ReplicatedClass(Generic[P, H_co]):
         """Return the family with this class's ``name``, which has one object for each key; create it if it is missing.
 
         ``family[key]`` makes no call, and gives an ordinary handle. A key is a string or an integer. The first call of
-        a key creates its object, with a copy of these arguments. A lock, semaphore or rate limiter is dropped whenever
-        it is as new again, which no caller can notice. Other objects stay until they, or their family, are deleted.
+        a key creates its object, with a copy of these arguments. A lock, semaphore, rate limiter, event, queue, map or
+        set is dropped whenever it is as new again, which no call of it can notice. Other objects stay until they, or
+        their family, are deleted; or, with the option ``idle_ttl``, until they have had no call for that many seconds.
 
         Raises ConfigurationError if there is no ``name``, ObjectExists if something else has that name, and TypeError
         if the constructor does not take these arguments. Safe to repeat, in any process, like ``get_if_exists=True``.
@@ -153,7 +160,7 @@ class ReplicatedClass(Generic[P, H_co]):
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
         attachment = attach_or_init(or_default(self.chosen.get("ensemble")))
         given = resolved(args, kwargs)
-        creation, texts = self._creation(*given, is_family=is_family)
+        creation = self._creation(*given, texts := self._texts(*given), is_family)
         _warn_of_libraries(attachment, self._cls)
         with _advising_take_over(attachment):
             info: ObjectInfo = attachment.client.call(creation)
@@ -169,7 +176,7 @@ class ReplicatedClass(Generic[P, H_co]):
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
         attachment = attachment_to(or_default(self.chosen.get("ensemble")))
         given = await resolved_async(args, kwargs)
-        creation, texts = self._creation(*given)
+        creation = self._creation(*given, texts := self._texts(*given))
         if _compared.get(self._cls) != attachment.plan.run_id:
             await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
         with _advising_take_over(attachment):
@@ -186,16 +193,25 @@ class ReplicatedClass(Generic[P, H_co]):
             lifeline = Lifeline.of_creator(info.object_id, attachment.client)
         return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
 
-    def _creation(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool = False
-    ) -> tuple[Create, dict[str, str]]:
-        """Return the command, and the texts of the arguments that were given. Only a named object needs those."""
+    def _texts(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
+        """Return the texts of what the caller asks for. Only an object with a name can be found to differ."""
         texts = {} if self._name is None else argument_texts(self._cls, args, kwargs, _info_of)
+        return texts if self._idle_ttl_s is None else {**texts, IDLE_TTL: repr(self._idle_ttl_s).removesuffix(".0")}
+
+    def _creation(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        texts: dict[str, str] | None = None,
+        is_family: bool = False,
+    ) -> Create:
+        if self._idle_ttl_s is not None and not is_family:
+            raise ConfigurationError("idle_ttl is for the objects of a family: write keyed(...), or remove it.")
         described = _encoded_class(self._cls)
         used: list[Any] = []
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         check_ensemble(used, or_default(self.chosen.get("ensemble")))
-        command = Create(
+        return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
             class_id=described.about.class_id,
@@ -205,12 +221,12 @@ class ReplicatedClass(Generic[P, H_co]):
             args=encoded,
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
-            given={} if self._name is None else default_texts(self._cls) | texts,
+            given={} if self._name is None else default_texts(self._cls) | (texts or {}),
             about=described.about,
             is_family=is_family,
             family_keys=family_keys(used),
+            idle_ttl_s=self._idle_ttl_s,
         )
-        return command, texts
 
 
 def _info_of(value: Any) -> ObjectInfo | None:
@@ -429,11 +445,14 @@ class ArgumentsIgnored(UserWarning):
 
 
 def _warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
-    others = [name for name, text in texts.items() if differ(info.given.get(name, text), text)]
+    given = {IDLE_TTL: "None", **info.given}
+    others = [name for name, text in texts.items() if differ(given.get(name, text), text)]
     if others:
-        made = ", ".join(f"{name}={info.given[name]}" for name in others)
+        made = ", ".join(f"{name}={given[name]}" for name in others)
         ignored = ", ".join(f"{name}={texts[name]}" for name in others)
         text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
+        if info.is_family and others != [IDLE_TTL]:
+            text += " The family's configure(...) changes the arguments for its next objects."
         _warn(text, ArgumentsIgnored)
 
 

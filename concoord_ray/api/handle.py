@@ -25,6 +25,7 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
+from concoord_ray.client.listings import KeyIterator
 from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, stand_in
 from concoord_ray.cluster.lifelines import Lifeline
@@ -34,11 +35,12 @@ from concoord_ray.pickling.sealed import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.pickling.versions import pin
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.families import FamilyKey, keyed_name, subscript_of
+from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, subscript_of
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
+from concoord_ray.runtime.typed import Family
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -507,7 +509,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
 class _FamilyHandle(Handle[Any]):
     """The handle of a family. To type checkers it is a ``Family``."""
 
-    __iter__ = None  # Otherwise ``for`` and ``in`` would try the keys 0, 1, 2 and so on for ever.
+    __iter__ = None  # Otherwise ``for`` would try the keys 0, 1, 2 and so on for ever.
 
     def __repr__(self) -> str:
         return f"<concoord family of {self._info.class_name} {self._info.name!r} in {self._ensemble_name!r}>"
@@ -515,6 +517,27 @@ class _FamilyHandle(Handle[Any]):
     def __getitem__(self, key: str | int) -> Handle[Any]:
         """Return the handle for a key, without a call."""
         return Handle(self._ensemble_name, self._ensemble, _for_key(self._info, subscript_of(key)))
+
+    def __contains__(self, key: str | int) -> bool:
+        return self.contains(key_of(subscript_of(key)))
+
+    @property
+    def contains(self) -> Method[[str | int], bool]:
+        """The method that returns whether a key has an object now."""
+        return Method(self, CONTAINS, _READONLY)
+
+    @property
+    def configure(self) -> Method[..., None]:
+        """The method that replaces the constructor's arguments, for the objects that are created from now on."""
+        return Method(self, CONFIGURE, 0)
+
+    def keys(self) -> KeyIterator:
+        """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
+        return KeyIterator(lambda: self.concoord_attachment().client, self._info.object_id)
+
+    @override
+    def concoord_help(self, method: str) -> Help:
+        return Help(getattr(Family, method.rpartition(".")[2]).__doc__, None)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")

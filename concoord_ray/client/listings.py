@@ -7,28 +7,62 @@ The pages go by object id. So an object that exists all the time is listed once,
 from __future__ import annotations
 
 import dataclasses
+from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import Command, ListObjects, ListUses, decode_plain
-from concoord_ray.protocol.reports import SessionUses, Uses
+from concoord_ray.client.client import Client
+from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
+from concoord_ray.protocol.families import key_of
+from concoord_ray.runtime.typed import Keys
 
-_Report = TypeVar("_Report", Uses, SessionUses)
+if TYPE_CHECKING:
+    from concoord_ray.protocol.reports import SessionUses, Uses
+
+_Report = TypeVar("_Report", "Uses", "SessionUses")
 
 
-def list_all(read: Callable[[Command], Any], command: ListObjects) -> Iterator[tuple[int, str]]:
+def list_all(read: Callable[[ListObjects], Any], command: ListObjects | None) -> Iterator[tuple[int, str]]:
     """Yield the id and name of each object, in order of creation. Objects that are created meanwhile are left out."""
-    while True:
-        found, after, below = decode_plain(read(command))
+    while command is not None:
+        found, command = _page(command, read(command))
         yield from found
-        if not after:
-            return
-        command = replace(command, after=after, below=below)
 
 
-def all_uses(read: Callable[[Command], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
+def _page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], ListObjects | None]:
+    """Return the objects of a page, and the command for the next page, if there is one."""
+    found, after, below = decode_plain(result)
+    return found, replace(command, after=after, below=below) if after else None
+
+
+class KeyIterator(Keys):
+    """The result of a family's ``keys()``. After an error it goes on where it was."""
+
+    def __init__(self, client: Callable[[], Client], family_id: int) -> None:
+        self._client = client
+        self._command: ListObjects | None = ListObjects(family=family_id)
+        self._found: deque[tuple[int, str]] = deque()
+
+    def __next__(self) -> str | int:
+        while not self._found:
+            if self._command is None:
+                raise StopIteration
+            found, self._command = _page(self._command, self._client().call(self._command, readonly=True))
+            self._found += found
+        return key_of(self._found.popleft()[1])
+
+    async def __anext__(self) -> str | int:
+        while not self._found:
+            if self._command is None:
+                raise StopAsyncIteration
+            found, self._command = _page(self._command, await self._client().call_async(self._command, readonly=True))
+            self._found += found
+        return next(self)
+
+
+def all_uses(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
     """Return one report for all pages."""
     page, after = read(command)
     report: _Report = decode(page)

@@ -34,6 +34,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
     FIRST_EDITION,
     NO_SLOT_AFTER,
+    SECOND_EDITION,
     Cancel,
     CancelResult,
     Entry,
@@ -43,6 +44,7 @@ from concoord_ray.protocol.commands import (
     Outcome,
     Verdict,
 )
+from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Scope
@@ -175,9 +177,14 @@ class Calls(TableEffects):
         """Store an idempotency key. It keeps its object from being dropped, so look at that again when it expires."""
         self.state.keys.add(used)
         if self.state.objects.new_of(used.object_id) is not None:
-            reminder = Primitive()  # Its alarm does nothing but add the object to ``touched``.
-            reminder.object_id = used.object_id
-            self.alarm(reminder, self._config.idempotency_ttl_s)
+            self.touch_later(used.object_id, int(self._config.idempotency_ttl_s * 1e9))
+
+    def touch_later(self, object_id: int, delay_ns: int) -> None:
+        """Set an alarm that does nothing but add an object to ``touched``."""
+        reminder = Primitive()
+        reminder.object_id = object_id
+        self.state.timers.set(Alarm(reminder, self.state.time_ns + max(1, delay_ns)))
+        self.may_have_timers = True
 
     def note_error(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> Answer:
         """Return the answer. If it is an exception, also report it in ``Applied.raised``, for the check of Rule R24."""
@@ -434,6 +441,8 @@ class Calls(TableEffects):
         waiter.deadline_ns = None
         if type(waiter) is Waiter:  # Else it is a stub of a group that is not loaded.
             self.applied.waited_s.append((state.time_ns - waiter.parked_at_ns) / 1e9)
+        if state.rounds:  # The object has had this call until now.
+            self.touched[waiter.object_id] = None
         state.n_parked -= 1
         state.n_parked_in[waiter.object_id] -= 1
         if not state.n_parked_in[waiter.object_id]:
@@ -485,6 +494,8 @@ class Calls(TableEffects):
                 alarm.deadline_ns = ON_HOLD_NS
                 self.state.timers.set(alarm)
             else:
+                if self.state.edition > SECOND_EDITION:
+                    self.touched[object_id] = None
                 note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2])
                 if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
                     self._timer_raised(alarm.primitive, error)
@@ -710,6 +721,19 @@ class Calls(TableEffects):
     def is_object(self, object_id: int, instance: Any) -> bool:
         record = self.state.objects.record(object_id)
         return record is not None and record.instance is instance
+
+    @override
+    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
+        return self.state.objects.subscript(object_id, receivers)
+
+    @override
+    def has_idle_ttl(self, object_id: int) -> bool:
+        info = self.state.objects.info(object_id)
+        return info is not None and IDLE_TTL in info.given
+
+    @override
+    def settings_changed(self, object_id: int) -> None:
+        self.state.objects.forget_blueprint(object_id)
 
     @override
     def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:

@@ -24,7 +24,7 @@ from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.store.keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, Session
-from concoord_ray.store.table import raised, refuse, value
+from concoord_ray.store.table import FAMILY_METHODS, raised, refuse, value
 
 #: Takes (session, seq, object id, method, result), and returns the call's answer. Returns None if the call is parked or
 #: answered already.
@@ -51,7 +51,7 @@ class KeyedCalls:
         state.keys.expire(state.time_ns, config.idempotency_ttl_s)
         used = state.keys.find(command.object_id, key.text)
         info = state.objects.info(command.object_id)
-        flags = None if info is None else info.methods.get(command.method)
+        flags = None if info is None else info.methods.get(command.method, FAMILY_METHODS.get(command.method))
         if used is not None:
             if self._would_leave_held(session, command, flags or 0):
                 return _still_held(command.method, key)

@@ -40,6 +40,8 @@ from concoord_ray.store.upgrade import is_needed
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
 _COMPARED_KEYS = 256
+#: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
+_ACKNOWLEDGED_NS = 1_000_000_000
 
 
 class Lifecycle:
@@ -254,9 +256,21 @@ class Lifecycle:
             if len(record.group.objects) > 1:
                 self._collect((object_id,), lost=0)
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
-                calls.state.reply_digests.pass_to_family(record.info)
+                self._forget_key(record.info)
                 objects.delete(object_id)
-        calls.touched.clear()
+
+    def expire(self, object_ids: Collection[int]) -> None:
+        """Delete idle objects of keys, and the nameless objects that only they referred to."""
+        objects = self._calls.state.objects
+        one_of_each = {objects[each].group: each for each in object_ids}
+        self._delete(object_ids)
+        self._collect(one_of_each.values(), lost=len(object_ids))
+
+    def _forget_key(self, info: ObjectInfo) -> None:
+        state = self._calls.state
+        state.reply_digests.pass_to_family(info)
+        if info.family in state.rounds:
+            state.rounds[info.family].called.pop(info.object_id, None)
 
     def _is_as_new(self, object_id: int) -> bool:
         """Return whether an object is that of a key, and the key's next call may as well get a new one."""
@@ -269,7 +283,11 @@ class Lifecycle:
             state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
         mark(object_id, f"{type(new).__name__}._is_as_new", FaultKind.HOOK)
         with entered(self._calls.own_context()):
-            return not state.keys.has_any(object_id) and bool(state.objects[object_id].instance._is_as_new(new))
+            is_as_new = not state.keys.has_any(object_id) and bool(state.objects[object_id].instance._is_as_new(new))
+        if is_as_new and getattr(new, "_GETS_ITEMS_BACK", False) and object_id in map(object_id_of, state.revocable()):
+            self._calls.touch_later(object_id, _ACKNOWLEDGED_NS)
+            return False
+        return is_as_new
 
     def _is_kept(self, object_id: int) -> bool:
         return self._calls.state.keepers.is_kept(object_id) and not self._is_as_new(object_id)
@@ -283,9 +301,6 @@ class Lifecycle:
             if group is not None and object_id not in garbage and not self._quarantines.has_kept_calls(object_id):
                 found = state.objects.garbage(self._calls.own_context(), group, self._is_kept, lost)
                 garbage.update(dict.fromkeys(found))
-        for info in (state.objects[each].info for each in garbage):
-            if info.subscript:
-                state.reply_digests.pass_to_family(info)
         self._delete(garbage)
 
     def _delete(self, object_ids: Collection[int]) -> bool:
@@ -296,6 +311,9 @@ class Lifecycle:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if is_suspended(self._calls, object_id):
                 self._calls.cancel_timers_of(object_id)
+            if (info := state.objects.info(object_id)) is not None and info.subscript:
+                self._forget_key(info)
+            state.rounds.pop(object_id, None)
             if state.objects.delete(object_id):
                 deleted.add(object_id)
         if deleted:

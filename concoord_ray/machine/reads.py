@@ -60,6 +60,11 @@ def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
     return no_such(command.name) if info is None else value(info)
 
 
+def _list_objects(state: ReplicatedState, command: ListObjects) -> bytes | Answer:
+    is_gone = command.family and state.objects.info(command.family) is None
+    return no_such_id(command.family) if is_gone else state.objects.page(command)
+
+
 def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
     sessions = (each for each in state.sessions.values() if command.session in (0, each.id))
     used, after = page_in_use(sessions, command.after)
@@ -108,7 +113,7 @@ def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
 
 _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
-    ListObjects: lambda state, command: state.objects.page(command),
+    ListObjects: _list_objects,
     KeptUntil: _kept_until,
     HasGrants: _has_grants,
     ListMissingCode: _list_missing_code,

@@ -10,7 +10,8 @@ Sessions and timers refer to things inside objects, such as waiters and held loc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -21,6 +22,7 @@ from concoord_ray.protocol.commands import FIRST_EDITION, Batch, HandleRef, Outc
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.protocol.owners import Scope
 from concoord_ray.store.deadlines import Deadlines
+from concoord_ray.store.families import Rounds
 from concoord_ray.store.groups import Group, InboundReferences, Stub
 from concoord_ray.store.keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
@@ -98,6 +100,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     compare_at_ns: int | None = None
     #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
     kept_until_ns: dict[str, int] = {}
+    #: For each family with ``idle_ttl`` that has objects, by its id.
+    rounds: dict[int, Rounds] = {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True):
@@ -178,6 +182,11 @@ class ReplicatedState(_PlainState, kw_only=True):
         frozen = (group.frozen for group in self.frozen_with_holders if group.objects)
         holders = (scope.session for each in frozen if each is not None for scope, _ in each.holdings)
         return bool(session.holdings) or session.id in holders
+
+    def revocable(self) -> Iterator[RevocableGrant]:
+        """Yield the grants that a cancellation could still undo."""
+        answered = (each.grants for session in self.sessions.values() for each in session.answers.values())
+        return chain.from_iterable(chain(answered, self.grants.values()))
 
     def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
         """Return the state, without its objects, in the form that a snapshot stores.

@@ -29,6 +29,7 @@ from concoord_ray.machine.calls import Calls, as_reply
 from concoord_ray.machine.checkpoints import begin_anew, checkpoint, compare_soon, note_run
 from concoord_ray.machine.families import Families
 from concoord_ray.machine.freezing import freeze, keep_release
+from concoord_ray.machine.idle_keys import IdleKeys
 from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
@@ -120,6 +121,7 @@ class StateMachine:
         self._quarantines = quarantines = Quarantines(calls, self._temporary)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
         self._families = Families(calls, quarantines, lifecycle)
+        self._idle_keys = IdleKeys(calls, lifecycle, config)
         self._keyed_calls = KeyedCalls(calls, config, self._finish)
         #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is over its limit.
         self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
@@ -221,9 +223,11 @@ class StateMachine:
                     self._run_ready(None)
                 for marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
-            if calls.touched:
+            if touched := calls.touched:
                 marker.entry = AFTER_ENTRIES
                 self._lifecycle.drop_as_new()
+                self._idle_keys.end_slot(touched, batch.applied_below)
+                calls.touched.clear()
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
@@ -380,7 +384,7 @@ class StateMachine:
         if command.key is not None:
             return self._keyed_calls.call(session, seq, command, command.key)
         if command.family_keys and calls.state.objects.is_readonly(command.object_id, command.method):
-            return self._keyed_calls.read(session, seq, command)  # It came through the log to create an object.
+            return self._keyed_calls.read(session, seq, command)  # It came through the log to create or keep an object.
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command.site)
@@ -502,8 +506,8 @@ class StateMachine:
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
             return as_reply(entry, refuse(ProtocolViolation(f"The read cannot be decoded: {error}")))
         if type(command) is Call and command.family_keys:
-            if not all(map(state.objects.keyed, command.family_keys)):  # The client then sends it through the log.
-                return as_reply(entry, refuse(ProtocolViolation("A key has no object yet, and a read creates none.")))
+            if not all(map(self._idle_keys.may_read, command.family_keys)):  # The client then sends it through the log.
+                return as_reply(entry, refuse(ProtocolViolation("Only the log creates a key's object, or keeps it.")))
             command = replace(command, object_id=state.objects.target_of(command))
         effects = ReadOnlyEffects(self.calls, is_in_log=False)
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):

@@ -41,6 +41,8 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 class Event(ShippedPrimitive):
     """A flag that calls can wait for. It stays set when the process that set it ends."""
 
+    _WAS_DROPPED_IN_0_2 = False
+
     def __init__(self) -> None:
         self._is_set = False
         self._queue = WaitQueue()
@@ -80,6 +82,10 @@ class Event(ShippedPrimitive):
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
         return (self._queue,)
+
+    @override
+    def _is_as_new(self, new: Any) -> bool:
+        return not self._is_set and not self._queue
 
 
 @stored("CountDownLatch")

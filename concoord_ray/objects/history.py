@@ -1,8 +1,8 @@
 """The recent changes of an object, and the calls that wait for the next change. It is modelled on etcd's watch.
 
-Invariants: Versions count up from 1 without gaps. Applying all changes from version 1 onwards gives the object's
-contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest write are
-never dropped.
+Invariants: Versions count up without gaps, from 1 unless the object has an ``idle_ttl``. Applying all changes gives the
+object's contents. A reader gets either every change after its version, or ``HistoryLost``. The changes of the latest
+write are never dropped.
 
 One slot can have thousands of writes, and no reader can ask in between. So besides its last ``max_writes`` writes, the
 history keeps older writes that an *active* reader has not received yet. A reader is active if it waits for changes, or
@@ -61,12 +61,18 @@ class _ReaderPlace(NamedTuple):
     until_ns: int
 
 
-@stored("History")
+@stored("History", version=2)
 class History(Primitive):
     """The changes of the last ``max_writes`` writes of one object, and those that active readers need."""
 
+    #: The version before the first change.
+    _origin = 0
+
     def __init__(self) -> None:
-        self.version = 0
+        effects = current().effects
+        if effects.has_idle_ttl(self.object_id):  # No version of the key's earlier objects may be used again.
+            self._origin = effects.time_ns // 1000
+        self.version = self._origin
         self.max_writes = _DEFAULT_WRITES
         self._changes: dict[int, Change[Any, Any]] = {}
         self._writes: deque[_WriteRecord] = deque()
@@ -138,7 +144,7 @@ class History(Primitive):
 
     def after(self, version: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Change[Any, Any]]:
         """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
-        earliest = self.version - len(self._changes)
+        earliest, version = self.version - len(self._changes), version or self._origin
         if not earliest <= version <= self.version:
             why = "This reader has fallen behind; keep_history() keeps more"
             if version > self.version:

@@ -109,6 +109,8 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     As with ``queue.Queue``, there is no ``len``, and ``bool(queue)`` is always True: use ``qsize`` and ``empty``.
     """
 
+    _WAS_DROPPED_IN_0_2, _GETS_ITEMS_BACK = False, True
+
     def __init__(self, maxsize: int = 0) -> None:
         self._maxsize = whole_number(maxsize, "maxsize")
         #: The items in the order in which they will be taken. A LIFO queue takes them from the end.
@@ -254,6 +256,12 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @override
     def _gone(self, waiter: Waiter) -> None:
         self._serve()
+
+    @override
+    def _is_as_new(self, new: Any) -> bool:
+        """An item counts until its ``task_done``, since ``join`` waits for that."""
+        is_used = self._items or self._unfinished or self._is_shut_down or any(self._wait_queues())
+        return not is_used and self._maxsize == new._maxsize
 
     @override
     def _give_back(self, grant: Any) -> None:

@@ -157,6 +157,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         effects.changing()
         self._left, self._left_ns = min(self._permits(), float(burst)), max(self._left_ns, effects.time_ns)
         self._rate, self._burst = rate, burst
+        effects.settings_changed(self.object_id)
         for waiter in [each for each in self._queue if each.note > burst and effects.waits(each)]:
             self._queue.remove(waiter)
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))

@@ -340,6 +340,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """
         value = _permits(value)
         current().effects.changing()
+        current().effects.settings_changed(self.object_id)
         if self._bound is not None:
             self._bound = value
             for waiter in [waiter for waiter in self._queue if waiter.note.n > value]:

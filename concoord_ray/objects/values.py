@@ -468,6 +468,15 @@ class Map(Watchable[K, V], KeepsTimes):
         if self._expiry:
             self._sweep_after(min(self._expiry.values()) - time)
 
+    def _is_as_new(self, new: Any) -> bool:
+        """A map that was ever watched stays, since its watchers go by its versions."""
+        if self._items or new._items or self._history is not None:
+            return False
+        if self._sweep_timer is not None:  # It would keep the map in memory.
+            self._sweep_timer.cancel()
+            self._sweep_timer, self._sweep_at = None, math.inf
+        return True
+
     @override
     def _contents(self) -> Iterable[tuple[K, V]]:
         return self._items.items()
@@ -544,6 +553,9 @@ class Set(ShippedContainer, Generic[K]):
     @readonly
     def __iter__(self) -> Iterator[K]:
         return iter(self._members.keys())
+
+    def _is_as_new(self, new: Any) -> bool:
+        return self._members._is_as_new(new._members)
 
 
 def _now() -> float:

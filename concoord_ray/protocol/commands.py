@@ -360,6 +360,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     is_family: bool = False
     #: The keys whose handles are in ``args``.
     family_keys: tuple[FamilyKey, ...] = ()
+    #: For a family: the time without a call after which the object for a key is deleted.
+    idle_ttl_s: float | None = None
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
@@ -469,6 +471,8 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     #: The page has only ids between these two. If ``below`` is 0, it is the id of the next new object.
     after: int = 0
     below: int = 0
+    #: If this is the id of a family, the page has only the objects for its keys, with subscripts in place of names.
+    family: int = 0
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):

@@ -13,6 +13,11 @@ from typing import Any
 #: The id of a family and the subscript of one of its keys. Unlike an id, it stays valid while the key has no object.
 FamilyKey = tuple[int, str]
 
+#: The methods of a family itself. No class has methods of these names.
+CONTAINS, CONFIGURE = "family.contains", "family.configure"
+#: The name of a family's ``idle_ttl`` in ``ObjectInfo.given``. No parameter has this name.
+IDLE_TTL = "option idle_ttl"
+
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 
 
@@ -24,6 +29,11 @@ def subscript_of(key: Any) -> str:
     if isinstance(key, bool) or not hasattr(key, "__index__"):  # True would be the key 1.
         raise TypeError(f"a key is a string or an integer, and {key!r} is a {type(key).__name__}: write str(key)")
     return str(int(operator.index(key)))
+
+
+def key_of(subscript: str) -> str | int:
+    """Return the key that has this subscript."""
+    return subscript[1:-1] if subscript.startswith("'") else int(subscript)
 
 
 def keyed_name(family_name: str | None, subscript: str) -> str:

@@ -9,14 +9,17 @@ hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
 from random import Random
+from types import FrameType
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from typing_extensions import override
 
 from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.families import key_of
 from concoord_ray.protocol.owners import CallSite, Owner, Scope
 from concoord_ray.protocol.tags import stored
 
@@ -130,6 +133,27 @@ def random() -> Random:
     return current().effects.random()
 
 
+@stored("key")
+def key() -> str | int:
+    """Return the key of this object in its family, in a method or constructor. Raises RuntimeError if it has none.
+
+    If one replicated object calls a method of another, that method gets the other object's key.
+    """
+    call = current()
+    subscript = call.effects.subscript(call.object_id, _receivers(sys._getframe(1)))
+    if not subscript:
+        raise RuntimeError("concoord.key() works only in an object of a family: create it with keyed(), not remote().")
+    return key_of(subscript)
+
+
+def _receivers(frame: FrameType | None) -> Iterator[Any]:
+    """Yield the ``self`` of each method that the executing call is in, the innermost first."""
+    while frame is not None and (code := frame.f_code) is not CallContext.run.__code__:
+        if code.co_argcount and hasattr(type(first := frame.f_locals.get(code.co_varnames[0])), code.co_name):
+            yield first
+        frame = frame.f_back
+
+
 _current: list[CallContext] = []
 
 
@@ -219,6 +243,10 @@ class Primitive:
     object_id = 0
     #: What a call has changed by the time that it waits here, for the error of a call that is cancelled by a timeout.
     _AFTER_CANCELLATION = ""
+    #: Whether release 0.2.0 has asked ``_is_as_new``. Its logs are replayed alike.
+    _WAS_DROPPED_IN_0_2 = True
+    #: Whether ``_give_back`` may matter even when the primitive is as new, because it returns an item.
+    _GETS_ITEMS_BACK = False
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
         """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""
@@ -486,6 +514,15 @@ class Effects(Protocol):
     def is_object(self, object_id: int, instance: Any) -> bool:
         """Return whether ``instance`` is the replicated object ``object_id`` itself."""
 
+    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
+        """Return the subscript of the first replicated object among ``receivers``, or else that of ``object_id``."""
+
+    def has_idle_ttl(self, object_id: int) -> bool:
+        """Return whether an object is that of a key, in a family with ``idle_ttl``."""
+
+    def settings_changed(self, object_id: int) -> None:
+        """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
+
     def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
         """Return the value in a ``SealedValue``, with the classes of ``object_id``'s group.
 
@@ -511,6 +548,7 @@ class ReadOnlyEffects(Effects):
     alarm = _refusal("set an alarm")
     turn_off = _refusal("cancel a timer")
     parked = _refusal("block")
+    settings_changed = has_idle_ttl = _refusal("change its object")
     waits = answer = _refusal("wake a waiting call")
     granted = _refusal("be granted anything")
     holds = _refusal("hold anything")
@@ -578,6 +616,10 @@ class ReadOnlyEffects(Effects):
     @override
     def is_object(self, object_id: int, instance: Any) -> bool:
         return self._effects.is_object(object_id, instance)
+
+    @override
+    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
+        return self._effects.subscript(object_id, receivers)
 
     @override
     def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:

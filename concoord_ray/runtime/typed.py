@@ -9,7 +9,7 @@ defines protocols that stand for the classes ``Method`` and ``ReplicatedClass`` 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from typing_extensions import Self, Unpack
@@ -44,6 +44,12 @@ class Options(TypedDict, total=False):
     lifetime: Literal["detached", "non_detached"] | None
     #: The name of the ensemble that keeps the object.
     ensemble: str | None
+    #: For ``keyed()``: the object for a key is deleted when it has had no call for this many seconds.
+    idle_ttl: float | None
+
+
+class Keys(Iterator[str | int], AsyncIterator[str | int]):
+    """The keys of a family, for ``for`` and ``async for``."""
 
 
 class Family(Protocol[T_co]):
@@ -59,6 +65,28 @@ class Family(Protocol[T_co]):
 
     def __getitem__(self, key: str | int, /) -> T_co:
         """Return the handle for a key, without a call. The keys 1 and "1" differ, and others raise TypeError."""
+        ...
+
+    def __contains__(self, key: str | int, /) -> bool: ...
+
+    @property
+    def contains(self) -> TypedMethod[[str | int], bool]:
+        """Return whether a key has an object now, as ``in`` does. This creates none, and does not count as its call."""
+        ...
+
+    @property
+    def configure(self) -> TypedMethod[..., None]:
+        """Replace all of the constructor's arguments, for the objects that any process creates from now on.
+
+        Raises what ``keyed`` would, and then changes nothing. A retry is safe.
+        """
+        ...
+
+    def keys(self) -> Keys:
+        """Return an iterator over the keys that have an object, the oldest first. It reads them in pages.
+
+        No key comes twice. One whose object is created or deleted meanwhile may be missing.
+        """
         ...
 
 

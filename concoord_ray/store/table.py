@@ -30,6 +30,7 @@ import msgspec
 
 from concoord_ray.errors import ConcoordError, NoSuchObject, StorageError
 from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import argument_texts, default_texts
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.sealed import GroupTable, SealedValue, encode_result
@@ -39,6 +40,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     PLAIN,
     PLAIN_TYPES,
+    SECOND_EDITION,
     Call,
     Construct,
     Create,
@@ -52,14 +54,13 @@ from concoord_ray.protocol.commands import (
     encode_message,
     encode_plain,
 )
-from concoord_ray.protocol.families import FamilyKey, keyed_name
+from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, subscript_of
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.context import (
     UNPICKLING,
     CallContext,
-    Primitive,
     ReadOnlyEffects,
     Waiter,
     current,
@@ -85,6 +86,8 @@ _IN_CALLER = int(MethodFlag.IN_CALLER)
 _GUARDED = int(MethodFlag.GUARDED)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _PROPERTY = int(MethodFlag.PROPERTY)
+
+FAMILY_METHODS = {CONTAINS: _READONLY, CONFIGURE: 0}
 
 #: A page of a listing looks at this many ids, and ends sooner if its names have this many characters.
 _PAGE_IDS, _PAGE_CHARACTERS = 2000, 100_000
@@ -125,6 +128,8 @@ class ObjectTable:
         self._names: dict[str, int] = {}
         #: The latest read, and the classes that it has met, by the id of their version. A read adds none to a group.
         self._met: tuple[CallContext | None, dict[Any, Any]] = None, {}
+        #: The ids of the objects among the arguments that were decoded last.
+        self._given: list[int] = []
 
     def restore(self, records: Iterable[Record], next_id: int, waiting: Iterable[int]) -> None:
         """Fill an empty table."""
@@ -195,9 +200,11 @@ class ObjectTable:
         found, room, after = [], _PAGE_CHARACTERS, 0
         for after in self._ids[start : min(start + _PAGE_IDS, end)]:
             info = self.info(after)
-            if info is not None and (info.name or command.unnamed):
-                found.append((after, info.name))
-                if (room := room - len(info.name or "")) < 0:
+            if info is None or (command.family and info.family != command.family):
+                continue
+            if (name := info.subscript if command.family else info.name) or command.unnamed:
+                found.append((after, name))
+                if (room := room - len(name or "")) < 0:
                     break
         return encode_message((found, after if after and after != self._ids[end - 1] else 0, below))
 
@@ -232,6 +239,8 @@ class ObjectTable:
             context.begin_user_code()
             cls, others = record.code.cls, [self._objects[other].instance for other in given]
             record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
+            if command.idle_ttl_s is not None:
+                record.instance.idle_ttl_s = command.idle_ttl_s
             check(record.instance, by_identity(others))
             if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
                 record.code.check_variables(record.instance)
@@ -305,6 +314,7 @@ class ObjectTable:
 
         The object's code is dropped when no group uses it any more.
         """
+        self.forget_blueprint(object_id)
         record = self._objects.pop(object_id, None)
         if record is None:
             return False
@@ -374,6 +384,8 @@ class ObjectTable:
             context.begin_user_code()
         if flags is None and method in _SHOWN:
             return _SHOWN[method](record.instance)
+        if flags is None and method in FAMILY_METHODS and record.info.is_family:
+            return self._contains(record, command) if method == CONTAINS else self._configure(record, context, command)
         if flags is None or flags & _IN_CALLER:
             raise no_method(record.info, method)
         # ``getattr`` is avoided here, because its use of the stack shrinks once Python 3.11 has specialized the call.
@@ -421,13 +433,59 @@ class ObjectTable:
             return [] if record is None else [record]
         return [each for each in self._objects.values() if each.info.family == object_id]
 
-    def new_of(self, object_id: int) -> Primitive | None:
+    def _contains(self, family: Record, command: Call) -> bool:
+        def contains(key: Any) -> bool:
+            return self.keyed((family.info.object_id, subscript_of(key))) is not None
+
+        args, kwargs = self._arguments(family, command, [])
+        return contains(*args, **kwargs)
+
+    def _configure(self, family: Record, context: CallContext, command: Call) -> None:
+        """Give a family other arguments for its next objects. If they are refused, it keeps the present ones."""
+        context.effects.changing()
+        ids: list[int] = []
+        args, kwargs = self._storable_arguments(family, command, ids)
+        context.begin_user_code()
+        cls, shared = family.code.cls, [self._objects[each].instance for each in ids]
+        blueprint = Blueprint(cls, args, kwargs, shared)
+        check(blueprint, by_identity(shared))
+        infos = {identity(self._objects[each].instance): self._objects[each].info for each in ids}
+        given = default_texts(cls) | argument_texts(cls, args, kwargs, lambda each: infos.get(identity(each)))
+        given.update((name, text) for name, text in family.info.given.items() if name == IDLE_TTL)
+        keyed = self.with_keyed(command.object_id)
+        blueprint.replace(family.instance, [each.info.subscript for each in keyed if each is not family])
+        family.instance, family.info = blueprint, msgspec.structs.replace(family.info, given=given)
+
+    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
+        """See ``Effects.subscript``. A read or a guard reaches the groups of its arguments without joining them."""
+        if (own := self._objects.get(object_id)) is None:
+            return ""
+        groups = dict.fromkeys(filter(None, map(self.group, (object_id, *self._given))))
+        for each in receivers:
+            if each is own.instance or (own.instance is None and type(each) is own.code.cls):
+                break  # In a constructor the record has no instance yet.
+            for other in (other for group in groups for other in group.objects.values() if other.instance is each):
+                return other.info.subscript
+        return own.info.subscript
+
+    def blueprint(self, family_id: int) -> Blueprint | None:
+        """Return the blueprint of a family. Return None if the family is deleted, frozen or not loaded."""
+        family = self._objects.get(family_id)
+        return family.instance if family is not None and _is_running(family.group) else None
+
+    def forget_blueprint(self, object_id: int) -> None:
+        """Let the object for a key count as one of its family's present blueprint."""
+        info = self.info(object_id)
+        if info is not None and info.subscript and (blueprint := self.blueprint(info.family)) is not None:
+            blueprint.earlier.pop(info.subscript, None)
+
+    def new_of(self, object_id: int) -> Any:
         """Return ``Blueprint.new`` for the object of a key. Return None if the object must stay, whatever its state."""
         record = self._objects.get(object_id)
         if record is None or not record.info.subscript or not _is_usable(record) or object_id in self.pinned:
             return None
-        family = self._objects[record.info.family]
-        new = family.instance.new if _is_running(family.group) else None
+        blueprint = self.blueprint(record.info.family)
+        new = None if blueprint is None else blueprint.earlier.get(record.info.subscript, blueprint).new
         return new if type(new) is type(record.instance) else None
 
     def create_keyed(self, context: CallContext, family: Record, subscript: str) -> Answer | None:
@@ -440,6 +498,8 @@ class ObjectTable:
         def construct() -> None:
             if record.group.has_user_code:
                 context.begin_user_code()
+            if blueprint.edition <= SECOND_EDITION < context.effects.edition:
+                blueprint.prepare(record.code.cls)
             record.instance = blueprint.construct(record.code.cls)
             if not blueprint.is_checked:
                 check(record.instance, by_identity(blueprint.shared))
@@ -583,6 +643,7 @@ class ObjectTable:
 
     def _resolver(self, given: list[int]) -> Callable[[str, int | FamilyKey], Any]:
         """Return a function that resolves handles among arguments, and appends their ids to ``given``."""
+        self._given = given
 
         def resolve(ensemble: str, object_id: int | FamilyKey) -> Any:
             if not isinstance(object_id, int):
@@ -704,13 +765,16 @@ class ObjectTable:
         group.until_search -= lost
         if group.until_search > 0 or not _is_running(group):
             return []
-        unreached = run(context, self._search, (group, is_kept))
-        if type(unreached) is Answer:  # The group cannot be pickled. The next snapshot reports that.
-            unreached = []
+        unreached = self.unreached(context, group, is_kept)
         garbage = sorted(set(unreached).intersection(group.unreached))
         group.unreached = tuple(unreached)
         group.until_search = max(FIRST_SEARCH, len(group.objects) - len(unreached))
         return garbage
+
+    def unreached(self, context: CallContext, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
+        """Return the result of ``_search``; nothing if the group cannot be pickled, which the next snapshot reports."""
+        found = run(context, self._search, (group, is_kept))
+        return [] if type(found) is Answer else found
 
     def _search(self, group: Group, is_kept: Callable[[int], bool]) -> list[int]:
         """Return the ids of the objects that cannot be reached from any object that is permanent or has a handle.
@@ -769,7 +833,7 @@ class ObjectTable:
     def is_readonly(self, object_id: int, method: str) -> bool:
         """Return whether a method may run as a read. True for a missing method, whose call only reports an error."""
         record = self._objects.get(object_id)
-        return record is None or bool(record.info.methods.get(method, _READONLY) & _READONLY)
+        return record is None or (method != CONFIGURE and bool(record.info.methods.get(method, _READONLY) & _READONLY))
 
     def gives_back(self, command: Call | CallContext) -> bool:
         """Return whether the called method gives back a grant, as ``release`` does."""

@@ -95,9 +95,10 @@ class InProcessReplica:
         """
         with self._executing():
             wall_ns, entropy = self.began_ns + self.time_ns, secrets.token_bytes(ENTROPY_BYTES)
-            batch = Batch(self.time_ns, wall_ns, entries, crowded=self._crowded, edition=EDITION, entropy=entropy)
+            slot = self.machine.next_slot
+            batch = Batch(self.time_ns, wall_ns, entries, b"", self._crowded, slot, edition=EDITION, entropy=entropy)
             try:
-                self.machine.apply_batch(self.machine.next_slot, batch)
+                self.machine.apply_batch(slot, batch)
             except Exception as error:  # Such as a missing module, or timers that multiply.
                 self.client.on_loop(self.client.tracker.gone)
                 text = f"The local ensemble has stopped, where a real one would refuse or quarantine: {error}"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import enum
 import pickle
+from functools import partial
+from math import nan
 from typing import Any
 
 import numpy as np
@@ -34,6 +36,10 @@ class Account(concoord.Typed):
         self._balance -= amount
         other.deposit(amount)
         return other
+
+    @concoord.readonly
+    def whose(self, *others: Account) -> list[str | int]:
+        return [concoord.key(), *(each.whose()[0] for each in others)]
 
     @concoord.method
     def note(self, text: str) -> list[str]:
@@ -166,10 +172,96 @@ def test_mistakes_are_refused_at_once(accounts: Any) -> None:
         (lambda: accounts.deposit(1), AttributeError, r"family\[key\]"),
         (lambda: accounts[2].pay(accounts, 1), TypeError, r"family\[key\]"),
         (accounts.__enter__, TypeError, r"family\[key\]"),
-        (lambda: "a" in accounts, TypeError, "iterable"),
+        (lambda: list(accounts), TypeError, "iterable"),
+        (lambda: 1.5 in accounts, TypeError, "a string or an integer"),
+        (lambda: accounts.configure(credit=1), TypeError, "balance"),
+        (lambda: concoord.WorkQueue.options(name="jobs").keyed().configure(maxsize="1"), TypeError, "maxsize"),
+        (lambda: cls.options(name="other", idle_ttl=5).remote(1), concoord.ConfigurationError, "keyed"),
+        *(
+            (partial(cls.options, idle_ttl=each), concoord.ConfigurationError, "seconds")
+            for each in (0, "1", True, nan)
+        ),
+        (concoord.get("one").whose, RuntimeError, "family"),
     ]
     for mistake, kind, text in mistakes:
         with pytest.raises(kind, match=text):
             mistake()
     with pytest.warns(concoord.ArgumentsIgnored):
         cls.options(name="accounts").keyed(5)
+    with pytest.warns(concoord.ArgumentsIgnored, match="idle_ttl=None; option idle_ttl=5 is ignored"):
+        cls.options(name="accounts", idle_ttl=5).keyed(100)
+    assert accounts["new"].balance() == 100
+
+
+def test_keys_are_asked_for_and_listed_without_creating_any(accounts: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def listed() -> list[Any]:
+        return [key async for key in accounts.keys() if await accounts.contains.aio(key)]  # noqa: SIM118
+
+    monkeypatch.setattr("concoord_ray.store.table._PAGE_IDS", 2)
+    keys = [1, "1", "", "it's]", -(1 << 100)]
+    for key in keys:
+        accounts[key].deposit(1)
+        for _ in range(2):
+            concoord.Counter.options(lifetime="detached").remote()
+    assert (1 in accounts, 2 in accounts, ray.get(accounts.contains.remote("2"))) == (True, False, False)
+    assert list(accounts.keys()) == asyncio.run(listed()) == [accounts[key].whose()[0] for key in keys] == keys
+    concoord.delete(accounts)
+    for use in (lambda: 1 in accounts, lambda: list(accounts.keys())):
+        with pytest.raises(concoord.NoSuchObject):
+            use()
+
+
+def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any) -> None:
+    @concoord.replicated
+    class Named:
+        def __init__(self, shared: Any) -> None:
+            self._key = concoord.key()
+
+        def keys(self) -> list[Any]:
+            return [self._key]
+
+    assert accounts["a"].whose(accounts[2], accounts["c"]) == ["a", 2, "c"]
+    named: Any = Named.options(name="named").keyed(accounts["a"])  # type: ignore[attr-defined]
+    assert named[7].keys() == [7]
+    concoord.upgrade(named, Named, lambda it: setattr(it, "_key", -int(concoord.key())), force=True)
+    assert named[7].keys() == [-7]
+
+
+def test_a_read_keeps_an_idle_key_and_a_watch_notices_its_end(concoord_local: LocalEnsemble) -> None:
+    carts = concoord.Map[int, int].options(name="carts", idle_ttl=100).keyed()
+    carts["a"][0] = 1
+    watch = carts["a"].watch(after=0)
+    assert next(watch).key == 0
+    for seconds in (99.9, 5, 99.9, 12.4, 99.9):
+        concoord_local.restart()
+        concoord_local.advance(seconds)
+        assert carts["a"].size() == 1
+    concoord_local.advance(125.1)
+    assert "a" not in carts
+    carts["a"].update({1: 1, 2: 2})
+    with pytest.raises(concoord.HistoryLost):
+        next(watch)
+
+
+def test_configure_reaches_new_objects_and_leaves_own_settings(concoord_local: LocalEnsemble) -> None:
+    def settings() -> dict[Any, str]:
+        return {key: concoord.inspect(f"limits[{key!r}]").text.partition(" ")[2] for key in list(limits.keys())}
+
+    creator = concoord.RateLimiter.options(name="limits")
+    limits = creator.keyed(rate=1, burst=2)
+    for key in ("busy", "own", "pinned"):
+        limits[key].acquire()
+    limits["own"].set_rate(7)
+    ray.get(concoord.get("limits").configure.remote(2, 3))
+    asyncio.run(limits.configure.options(idempotency_key="once").aio(rate=3, burst=4))
+    limits["pinned"].set_rate(1)
+    limits["new"].acquire()
+    concoord_local.restart()
+    concoord.upgrade(limits, concoord.RateLimiter, force=True)
+    kept = {"own": "rate=7 burst=2>", "pinned": "rate=1 burst=2>"}
+    assert settings() == {"busy": "rate=1 burst=2>", "new": "rate=3 burst=4>", **kept}
+    concoord_local.advance(3)
+    assert settings() == kept
+    creator.keyed(3, burst=4)
+    with pytest.warns(concoord.ArgumentsIgnored, match="rate=3; rate=1 is ignored"):
+        creator.keyed(rate=1)

@@ -53,7 +53,11 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     ray.get(counting)
     assert (asyncio.run(limits["a"].acquire.aio()), ray.get(locks["new"].locked.remote())) == (True, False)
     names = ["locks", "limits", "cells", "cells[0]", "cells[1]", "cells[2]"]
-    until(lambda: concoord.list_objects(ensemble=ensemble.name) == names)
+    brief = Cell.options(name="brief", ensemble=ensemble.name, idle_ttl=0.5).keyed(0)  # type: ignore[attr-defined]
+    ray.get(brief.configure.remote(5))
+    assert brief["a"].get() == 5
+    until(lambda: concoord.list_objects(ensemble=ensemble.name) == [*names, "brief"])
+    assert (list(cells.keys()), ray.get(cells.contains.remote(3))) == ([0, 1, 2], False)
 
     for key in ("new", 0):
         with pytest.raises(concoord.Quarantined):

@@ -95,7 +95,7 @@ class Log:
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
         crowded = self.applied.crowded
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, crowded=crowded, edition=EDITION))
+        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, b"", crowded, self._slot, edition=EDITION))
         outcomes = []
         for machine in self.machines:
             machine.apply(self._slot, batch)

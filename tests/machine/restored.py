@@ -21,7 +21,9 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, edition=EDITION))
+        batch = encode_message(
+            Batch(self.time_ns, self.time_ns, entries, applied_below=len(self.batches), edition=EDITION)
+        )
         outcomes = []
         for machine in self.machines:
             machine.apply(len(self.batches), batch)

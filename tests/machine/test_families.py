@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from typing import Any, ClassVar
 
@@ -10,20 +11,57 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.client.listings import list_all
+from concoord_ray.machine.checkpoints import begin_anew
 from concoord_ray.machine.freezing import freeze
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import BoundedSemaphore, Condition, RateLimiter, RLock, RWLock, Semaphore
+from concoord_ray.objects import (
+    BoundedSemaphore,
+    Condition,
+    Event,
+    Map,
+    Queue,
+    RateLimiter,
+    RLock,
+    RWLock,
+    Semaphore,
+    Set,
+)
 from concoord_ray.objects.locks import Lock
-from concoord_ray.protocol.commands import Call, CallKey, Cancel, CloseSession, Delete, FaultKind, ListObjects, Resume
+from concoord_ray.protocol.commands import (
+    SECOND_EDITION,
+    Acknowledge,
+    Batch,
+    Call,
+    CallKey,
+    Cancel,
+    CloseSession,
+    Delete,
+    FaultKind,
+    ListObjects,
+    Resume,
+)
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.store.table import refuse
-from tests.machine.log import Client, Handle, Log, calling, creation, describe, error, refused, result, upgrading
+from tests.machine.log import (
+    SECOND_NS,
+    Client,
+    Handle,
+    Log,
+    calling,
+    creation,
+    describe,
+    error,
+    refused,
+    result,
+    upgrading,
+)
 from tests.machine.restored import RestoredLog
 from tests.machine.test_quarantine import Fixed, JudgedLog, Worker, in_cents
 
 
-def family(client: Client, cls: type, *args: Any, name: str = "all") -> int:
-    return int(result(client.ask(replace(creation(cls, *args, name=name), is_family=True))).object_id)
+def family(client: Client, cls: type, *args: Any, name: str = "all", idle_ttl_s: float | None = None) -> int:
+    command = replace(creation(cls, *args, name=name), is_family=True, idle_ttl_s=idle_ttl_s)
+    return int(result(client.ask(command)).object_id)
 
 
 def of_key(family_id: int, key: int, method: str, *args: Any, given: tuple[int, ...] = (), **kwargs: Any) -> Call:
@@ -40,7 +78,7 @@ def ask(client: Client, *call: Any, **more: Any) -> Any:
 def names(log: Log) -> list[str | None]:
     first, second = ([name for _, name in list_all(each.objects.page, ListObjects(True))] for each in log.machines)
     assert first == second
-    return first
+    return list(first)
 
 
 def id_of(log: Log, name: str) -> int:
@@ -79,6 +117,15 @@ USES: list[tuple[type, tuple[Any, ...], list[Any]]] = [
     (Semaphore, (2,), _SEMAPHORE),
     (BoundedSemaphore, (2,), _SEMAPHORE),
     (RateLimiter, (1, 2), [("acquire", more) for more in _WAITS] * 3 + [*_RATES, *_SETTLING]),
+    (Event, (), [("set", {}), *[("clear", {})] * 2, ("wait", {"timeout": 1}), ("is_set", {})]),
+    (Map, (), [*(("set", {"key": 1, "value": 2, "ttl": ttl}) for ttl in (None, 1)), ("clear", {}), ("items", {})]),
+    (Map, ({1: 1},), [("clear", {}), ("items", {})]),
+    (Set, (), [("add", {"member": 1, "ttl": 1}), ("discard", {"member": 1}), ("size", {})]),
+    (
+        Queue,
+        (1,),
+        [("put", {"item": 1, "timeout": 1}), *[("get", {"timeout": 1}), ("task_done", {})] * 2, ("join", {})],
+    ),
 ]
 
 
@@ -107,10 +154,13 @@ def test_no_caller_can_tell_a_key_from_a_named_object(cls: type, args: tuple[Any
                 replies = ours.send(Cancel(ours.seq)), theirs.send(Cancel(theirs.seq))
             else:
                 method, more = rng.choice(uses)
-                replies = ours.send(of_key(ids[0], 1, method, **more)), theirs.send(calling(ids[1], method, **more))
+                replies = (
+                    ours.send(replace(calling(ids[0], method, **more), family_keys=((ids[0], "1"),))),
+                    theirs.send(calling(ids[1], method, **more)),
+                )
             assert told(replies[0]) == told(replies[1]), seed
             n_dropped += existed and len(names(keyed)) == 1
-    assert n_dropped >= 3
+    assert n_dropped >= 3 or args == ({1: 1},)
 
 
 def test_many_keys_leave_nothing_behind_and_their_tokens_grow() -> None:
@@ -221,6 +271,109 @@ def test_a_subclass_stays_unless_it_says_itself_when_it_is_as_new(log: JudgedLog
     assert names(log) == ["Counting", "Counting[0]", "Counting[1]", "Declaring", "Declaring[1]"]
 
 
+def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog, client: Client) -> None:
+    queues, other = family(client, Queue), log.open()
+    for is_cancelled in (True, False):
+        ask(client, queues, 1, "put", "item")
+        ask(other, queues, 1, "get")
+        client.ask(of_key(queues, 1, "task_done"), (1, client.seq))
+        other.ask(Cancel(other.seq) if is_cancelled else Acknowledge(), (0, other.seq - is_cancelled))
+        assert ask(client, queues, 1, "qsize") == is_cancelled
+        client.ask(Delete(id_of(log, "all[1]"))) if is_cancelled else log.pass_time(1)
+    assert names(log) == ["all"]
+
+
+def test_containers_stay_in_a_log_of_an_earlier_release_and_go_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("tests.machine.log.EDITION", SECOND_EDITION)
+        client = Log().open()
+        families = [family(client, cls, name=cls.__name__) for cls in (Map, Event)]
+        for each in families:
+            ask(client, each, 1, "clear")
+        assert names(client.log) == ["Map", "Event", "Map[1]", "Event[1]"]
+    for each, key in itertools.product(families, (2, 1)):
+        ask(client, each, key, "clear")
+    assert names(client.log) == ["Map", "Event"]
+
+
+# Idle keys.
+
+
+def idle(log: Log, seconds: int) -> list[str | None]:
+    for _ in range(seconds):
+        log.pass_time(1.001)
+    return names(log)[1:]
+
+
+def test_idle_keys_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.machine.idle_keys._DELETIONS_PER_SLOT", 200)
+    log = Log()
+    client = log.open()
+    workers, before = family(client, Worker, idle_ttl_s=8), len(log.machines[0].snapshot())
+    log.decide(*(client.entry(of_key(workers, key, "add")) for key in range(300)))
+    client.ask(Acknowledge(), (1, client.seq))
+    assert [len(idle(log, seconds)) for seconds in (9, 1)] == [300, 100]
+    log.pass_time(1e-9)
+    begin_anew(log.machines[0].state)  # As the next comparison of the replicas does.
+    assert (names(log), log.applied.next_deadline_ns) == (["all"], None)
+    assert len(log.machines[0].snapshot()) < before + 20
+
+
+def test_slots_that_were_stamped_before_a_read_do_not_end_its_object() -> None:
+    """The acceptors' disks stall, so that the read does not see these slots, however late it comes."""
+    client = Log().open()
+    ask(client, family(client, Worker, idle_ttl_s=8), 1, "add")
+    machine = client.log.machines[0]
+    executed = machine.next_slot
+    for second in range(3, 30, 2):
+        machine.apply_batch(machine.next_slot, Batch(second * SECOND_NS, 1, (), applied_below=executed))
+    assert [each.number for each in machine.state.rounds.values()] == [1]
+
+
+@pytest.mark.parametrize("why", ["held", "waiting", "timer", "quarantined", "idempotency key"])
+def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, why: str) -> None:
+    class Gate(Worker):
+        @concoord.when(lambda self: self.total)
+        def enter(self) -> None: ...
+
+    other, gates = log.open(), family(client, Lock if why == "held" else Gate, idle_ttl_s=8)
+    calls: dict[str, Any] = {"held": ("acquire",), "waiting": ("enter",), "timer": ("add_later", 22)}
+    call = of_key(gates, 1, *calls.get(why, ("add",)))
+    other.send(replace(call, key=CallKey("once", b"")) if why == "idempotency key" else call)
+    if why == "quarantined":
+        log.blame(id_of(log, "all[1]"))
+    assert idle(log, 20) == ["all[1]"]
+    client.ask(Resume(id_of(log, "all[1]")))
+    other.ask(CloseSession())
+    if why == "idempotency key":
+        log.pass_time(24 * 3600)
+    elif why != "held":
+        assert idle(log, 8) == ["all[1]"]
+    assert idle(log, 13) == []
+
+
+def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client: Client) -> None:
+    class Friend(Worker):
+        def know(self, others: list[Any]) -> None:
+            self.others = others
+
+        @concoord.when(lambda self: self.total)
+        def greet(self, others: list[Any]) -> int:
+            return int(others[0].total)
+
+    friends = family(client, Friend, Handle(client.create(Lock, name="shared")), idle_ttl_s=8)
+    for key, known in ((1, 2), (2, 1), (3, 4)):
+        ask(client, friends, key, "know", given=(known,))
+    ask(client, friends, 6, "add", 7)
+    assert client.send(of_key(friends, 5, "greet", given=(6,))) == []
+    for _ in range(3):
+        idle(log, 5)
+        ask(client, friends, 1, "add")
+    assert names(log)[2:] == ["all[1]", "all[2]", "all[6]", "all[5]"]
+    assert [result(each) for each in client.send(of_key(friends, 5, "add"))] == [1, 7]
+    assert idle(log, 10) == ["all"]
+
+
 # Quarantine, upgrade and restore.
 
 
@@ -290,9 +443,9 @@ def test_a_creation_uses_up_its_id_even_if_a_key_among_its_arguments_is_refused(
     locks, steps = family(client, Lock), []
     for family_id in (locks, 999):
         before = log.machines[0].objects.next_id
-        reply = client.ask(replace(creation(Condition, Handle((family_id, "1"))), family_keys=((family_id, "1"),)))
+        client.ask(replace(creation(Condition, Handle((family_id, "1"))), family_keys=((family_id, "1"),)))
         steps.append(log.machines[0].objects.next_id - before)
-    assert (refused(reply), steps) == ("NoSuchObject", [2, 2])
+    assert (refused(log.applied.replies[0]), steps) == ("NoSuchObject", [2, 2])
 
 
 def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> None:

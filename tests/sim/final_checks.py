@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter as Tally
 from collections.abc import Mapping
-from itertools import pairwise
+from itertools import pairwise, permutations
 
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.reports import Inspection
 from tests.sim import models
 from tests.sim.call_history import Operation, Raised
+from tests.sim.expiry_workload import IDLE_TTL_S
 from tests.sim.invariants import Broken, Watch
 from tests.sim.linearizability import Undecided, check
 from tests.sim.locks_workload import LATCH
@@ -85,6 +86,22 @@ class ItemsExpireOnTime:
         for each in operations:
             if each.object == "expiring" and isinstance(each.result, tuple) and each.result[0] != each.result[1]:
                 raise Broken(self, f"{each.process} found the items {each.result[0]}, not {each.result[1]}")
+
+
+class KeysEndOnlyWhenIdle:
+    """A key gets its next object no sooner than ``idle_ttl`` after each call of the last, and no visit is lost."""
+
+    def check(self, operations: list[Operation]) -> None:
+        calls = [each for each in operations if each.object.startswith("visitors[") and not each.is_open]
+        for one, other in permutations(calls, 2):
+            if one.object != other.object:
+                continue
+            since_ns = (other.returned_ns or 0) - one.invoked_ns
+            if one.result[0] < other.result[0] and since_ns < IDLE_TTL_S * 1e9:
+                raise Broken(self, f"an object went early:\n{one}\n{other}")
+            is_after = (one.returned_ns or 0) < other.invoked_ns
+            if is_after and other.result < (one.result[0], one.result[1] + (other.op == "visit")):
+                raise Broken(self, f"a visit is lost, or an object came back:\n{one}\n{other}")
 
 
 class MutualExclusion:

@@ -22,7 +22,7 @@ from concoord_ray.roles import participant
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
-from tests.sim.expiry_workload import ExpiryScripts
+from tests.sim.expiry_workload import ExpiryScripts, IdleScripts
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.keys_workload import KeyScripts
 from tests.sim.locks_workload import LockScripts
@@ -292,6 +292,7 @@ class FullStack(Cluster[Life]):
             Kind.KEYS: KeyScripts,
             Kind.STALLS: BugScripts,
             Kind.CLOCKS: ExpiryScripts,
+            Kind.IDLE: IdleScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

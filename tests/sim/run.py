@@ -17,6 +17,7 @@ from tests.sim.final_checks import (
     EveryJobIsDoneOnce,
     EveryKeyCountsOnce,
     ItemsExpireOnTime,
+    KeysEndOnlyWhenIdle,
     Linearizable,
     MutualExclusion,
     NoFailureWithoutFaults,
@@ -162,6 +163,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     NoStaleTime().check(record)
     TimeFollowsTheClocks().check(record)
     ItemsExpireOnTime().check(operations)
+    KeysEndOnlyWhenIdle().check(operations)
     linearizable = Linearizable()
     linearizable.check(operations)
     outcome.counts["undecided"] = linearizable.undecided.total()

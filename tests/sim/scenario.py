@@ -54,6 +54,8 @@ class Kind(Enum):
     ARCHIVE = "archive"
     #: FULL with an archive, and with wall clocks that are wrong for a while, by up to days in either direction.
     CLOCKS = "clocks"
+    #: FULL with keys that are called and read just when their ``idle_ttl`` ends.
+    IDLE = "idle"
 
     @property
     def has_clients(self) -> bool:
@@ -147,6 +149,8 @@ def draw(seed: int, kind: Kind) -> Scenario:
         config = msgspec.structs.replace(scenario.config, archive="s3://simulated", archive_retention_s=1000.0)
         faults = replace(scenario.faults, clock_jump=0.0, clock_drift=0.0, wall_step=0.0, wrong_wall=4.0)
         return replace(scenario, config=msgspec.structs.replace(config, archive_takeover_s=0.9), faults=faults)
+    if kind is Kind.IDLE:  # The check measures in true time.
+        return replace(scenario, faults=replace(scenario.faults, clock_jump=0.0, clock_drift=0.0))
     if kind is Kind.FULL:
         scenario = _with_unsaved_state(scenario)
     return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL) else scenario

@@ -9,6 +9,7 @@ import msgspec
 
 from concoord_ray.errors import SessionExpired
 from concoord_ray.machine.calls import Calls
+from concoord_ray.machine.idle_keys import IdleKeys
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import locks
@@ -392,6 +393,13 @@ LOCKS = (
         Kind.LOCKS,
         lambda: patch.object(DLock, "_is_as_new", lambda self, new: not self._queue),
         frozenset({"Linearizable"}),
+        10,
+    ),
+    Mutant(
+        "a read does not keep the object of its key",
+        Kind.IDLE,
+        lambda: patch.object(IdleKeys, "may_read", lambda self, key: self._calls.state.objects.keyed(key) is not None),
+        frozenset({"KeysEndOnlyWhenIdle"}),
         10,
     ),
     Mutant(

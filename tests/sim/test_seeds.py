@@ -36,6 +36,7 @@ JOBS = 2
         (Kind.STALLS, WHOLE // 4),
         (Kind.ARCHIVE, WHOLE // 2),
         (Kind.CLOCKS, WHOLE // 4),
+        (Kind.IDLE, WHOLE // 4),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:

@@ -306,6 +306,7 @@ class Scripts:
     objects: tuple[tuple[str, type, tuple[Any, ...]], ...] = OBJECTS
     #: The names among ``objects`` that are families.
     families: tuple[str, ...] = ()
+    idle_ttl_s: float | None = None
     #: Share of the threads that only read.
     readers = 0.2
 
@@ -368,6 +369,7 @@ class Scripts:
     def _find(self, name: str, object_name: str, cls: type, args: tuple[Any, ...]) -> Script:
         while object_name not in self._ids:
             create = replace(_create(cls, object_name, True, *args), is_family=object_name in self.families)
+            create = replace(create, idle_ttl_s=self.idle_ttl_s if create.is_family else None)
             found = yield Ask(name, f"name {object_name}", "create", (True,), create)
             if isinstance(found, int):
                 self._ids[object_name] = found

@@ -82,6 +82,13 @@ async def families() -> None:
 
     Account.options(name="accounts").keyed("100")  # type: ignore[arg-type]
     accounts[1.5]  # type: ignore[index]
+
+    sessions = Account.options(name="sessions", idle_ttl=1800).keyed(0)
+    assert_type("a" in sessions and await sessions.contains.aio(1), bool)
+    assert_type(next(sessions.keys()), str | int)
+    assert_type([key async for key in sessions.keys()], list[str | int])  # noqa: SIM118
+    assert_type(await limits.configure.aio(rate=10, burst=20), None)
+    assert_type(concoord.key(), str | int)
     accounts.deposit(1)  # type: ignore[attr-defined]
 
 
