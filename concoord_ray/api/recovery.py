@@ -31,7 +31,6 @@ from concoord_ray.api.handle import Handle
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
-from concoord_ray.archive.standing import Standing
 from concoord_ray.cluster import actors, records
 from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
 from concoord_ray.cluster.driver_exit import watch_exit
@@ -249,7 +248,7 @@ def restore(
     attachment = attachment_to(or_default(ensemble))
     run, client = _current_run(attachment.plan), attachment.client
     plan = run.plan
-    if run.standing is Standing.CLIENT:
+    if not run.has_members:
         raise ConfigurationError(
             f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
             f"restore() in a cluster that has members."

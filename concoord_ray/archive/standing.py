@@ -8,6 +8,8 @@ Every other change is a ``Begin``: the run is replaced by a new one. That is how
 place of an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
 sessions if the new run has the same ensemble id and secret.
 
+A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's wish by ``requested``, and waits.
+
 ``next_step`` is one function of the ``Place`` that the cluster has recorded and of what it has ``Seen`` since. So a
 process that crashes between two steps, or in one, goes on by asking again. What it has seen may be out of date; the
 put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_standing.py`` searches all states of three
@@ -24,6 +26,9 @@ clusters for a breach of these rules:
 - S8. Once nothing fails any more, one cluster owns the archive if any may, and the others call its members.
 - S9. A cluster whose processes may hold anything does not end while another cluster serves their sessions, or while
   the archive is reserved for one that will.
+- S10. Only a shutdown takes from a cluster the right to take over. A ``take_over`` that has failed asks no longer.
+- S11. ``init`` returns only in a cluster that serves or calls an owner, and ``take_over`` only in one that serves.
+- S12. A drain returns only when the cluster cannot own the archive any more.
 """
 
 from __future__ import annotations
@@ -150,6 +155,21 @@ class Place(msgspec.Struct, frozen=True):
         """Whether the cluster is a client or a guest."""
         return self.standing in (Standing.CLIENT, Standing.GUEST)
 
+    @property
+    def is_owner(self) -> bool:
+        """Whether the cluster's members serve, and have not been told to release the archive."""
+        return self.standing is Standing.OWNER
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the cluster's members are about to serve."""
+        return self.standing is Standing.CLAIMING
+
+    @property
+    def has_members(self) -> bool:
+        """Whether the cluster has members of its own, which serve or wait."""
+        return self.standing is not Standing.CLIENT
+
     def is_leaving(self, waits_for: str) -> bool:
         """Return whether a shutdown is under way, and does not only wait for the cluster's holders."""
         return self.wish is Wish.LEAVE and waits_for != Reason.HOLDERS
@@ -263,11 +283,11 @@ Step = Wait | Begin | Follow | AskForHandOver | ClaimAfter | Release | End
 
 def next_step(place: Place, seen: Seen) -> Step:
     """Return what the cluster does next."""
-    if place.standing is Standing.OWNER:
+    if place.is_owner:
         return _as_owner(place, seen)
     if place.standing is Standing.RELEASING:
         return _while_releasing(place, seen)
-    if place.standing is Standing.CLAIMING:
+    if place.is_claiming:
         return _while_claiming(place, seen)
     if place.wish is Wish.RECOVER:
         return _before_recovery(place, seen)
@@ -305,9 +325,40 @@ def owner_to_join(place: Place, step: Step, seen: Seen) -> str:
     """Return the id of the run whose guest the cluster is going to be because of this step; empty if there is none."""
     if isinstance(step, Begin) and step.standing is Standing.GUEST and seen.last is not None:
         return seen.last.owner.run_id
-    if isinstance(step, Release) and step.successor and place.standing is Standing.OWNER and _may_own(place, seen):
+    if isinstance(step, Release) and step.successor and place.is_owner and _may_own(place, seen):
         return step.successor.run_id
     return ""
+
+
+def requested(place: Place, waits_for: str, wish: Wish | None) -> Wish:
+    """Return the cluster's wish after a user's request. None is an ``init`` that does not mention ``takeover``."""
+    if wish is Wish.LEAVE:
+        return wish
+    if place.wish is Wish.LEAVE and not place.is_leaving(waits_for):  # It has only stayed for its holders.
+        return wish or Wish.STAND_BY
+    if wish is Wish.OWN and place.wish in (Wish.CALL, Wish.STAND_BY) and not place.is_owner:
+        return wish
+    return Wish.STAND_BY if (place.wish, wish) == (Wish.CALL, Wish.STAND_BY) else place.wish
+
+
+def withdrawn(place: Place, wish: Wish | None, earlier: Wish) -> Wish:
+    """Return the cluster's wish after a request has failed. ``earlier`` is the wish before that request.
+
+    A ``take_over`` must not take effect at some later time. A shutdown can be taken back until the release begins.
+    """
+    if place.wish is wish is Wish.OWN:
+        return Wish.CALL if earlier is Wish.CALL and place.is_outside else Wish.STAND_BY
+    return earlier if place.wish is wish is Wish.LEAVE and place.is_owner else place.wish
+
+
+def is_fulfilled(place: Place, waits_for: str, wish: Wish | None) -> bool:
+    """Return whether an ``init`` or a ``take_over`` with this wish may return."""
+    return place.is_owner or (waits_for == Reason.SETTLED and wish is not Wish.OWN)
+
+
+def holds_up_drain(place: Place, is_drained: bool) -> bool:
+    """Return whether a drain has to wait, because the cluster is giving up the archive or has yet to."""
+    return place.standing is Standing.RELEASING or (is_drained and place.has_members)
 
 
 def _may_own(place: Place, seen: Seen) -> bool:

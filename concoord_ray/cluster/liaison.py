@@ -328,7 +328,7 @@ class Liaison:
 
     def claim(self, until_s: float) -> Restored | None:
         """Take steps while this run is claiming. Return the state with which it has begun, if that was restored."""
-        while (run := records.find_run(self._plan)) is not None and run.standing is Standing.CLAIMING:
+        while (run := records.find_run(self._plan)) is not None and run.is_claiming:
             if run.phase is Phase.ENDING:
                 break
             self.step(run, until_s)
@@ -374,7 +374,7 @@ class Liaison:
                 self._claim(run, step.after_link, look.last, until_s)
         elif isinstance(step, Release):
             ownership.end_run(run.plan, step.successor)
-            if run.standing is Standing.OWNER:
+            if run.is_owner:
                 to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
                 log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._lookout.chain}{to}")
             return _HURRIED_S
@@ -383,7 +383,7 @@ class Liaison:
     def _wait(self, run: Run, reason: Reason, look: Look) -> float:
         assert run.place is not None
         hindrance = look.explain(reason, run.place.wish)
-        if run.standing is Standing.GUEST and reason is Reason.SETTLED:
+        if run.is_guest and run.has_members and reason is Reason.SETTLED:
             try:
                 self._offer(run, look)
             except ConfigurationError as error:  # Its clients are served all the same.
@@ -391,14 +391,14 @@ class Liaison:
         _note(run, reason, hindrance)
         if reason is Reason.SUCCESSOR:
             return _HURRIED_S
-        is_idle = reason is Reason.VACANCY or (run.standing is Standing.OWNER and reason is Reason.SETTLED)
+        is_idle = reason is Reason.VACANCY or (run.is_owner and reason is Reason.SETTLED)
         return _RESTING_S if is_idle else _ROUND_S
 
     def _watch(self, run: Run) -> None:
         """Stay connected to the directory of the run that owns the archive, and to no other."""
         from concoord_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415  # It would slow every start.
 
-        lookout, is_owner = self._lookout, run.standing is Standing.OWNER
+        lookout, is_owner = self._lookout, run.is_owner
         if lookout.watch is not None and not (is_owner and lookout.watch.plan.run_id == run.plan.run_id):
             lookout.watch.close()
             lookout.watch = None
@@ -410,7 +410,7 @@ class Liaison:
         from concoord_ray.archive.admission import Doorkeeper  # noqa: PLC0415
 
         plan, lookout = run.plan, self._lookout
-        if run.standing is not Standing.OWNER or time.monotonic() < self._serve_at_s:
+        if not run.is_owner or time.monotonic() < self._serve_at_s:
             return
         if lookout.doorkeeper is None or self._served != plan.run_id:
             lookout.doorkeeper, self._served = Doorkeeper(lookout.chain.bucket, plan.run_id, plan.secret), plan.run_id

@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Successor
-from concoord_ray.archive.standing import Reason, Seen, Standing, Wish, Writing
+from concoord_ray.archive.standing import Reason, Seen, Wish, Writing
 from concoord_ray.client.listings import all_uses
 from concoord_ray.cluster import ownership, records
 from concoord_ray.cluster.attachment import attachment_to, cluster_label
@@ -178,7 +178,7 @@ class Look(Seen):
     def report(self) -> ArchiveReport | None:
         """The report of this cluster's leader on the archive."""
         run, watch = self._run, self._lookout.watch
-        if run and watch and run.layout and run.standing is Standing.OWNER and watch.plan.run_id == run.plan.run_id:
+        if run and watch and run.layout and run.is_owner and watch.plan.run_id == run.plan.run_id:
             listed = ownership.best_report(watch.reports(run.layout).values())
             if listed is not None and listed.is_working and not listed.is_ending:
                 return listed

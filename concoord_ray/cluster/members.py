@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.archive.standing import Reason, Standing
+from concoord_ray.archive.standing import Reason, holds_up_drain
 from concoord_ray.client.calls import Sleeper
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, environment, ownership, placement, records
@@ -522,11 +522,14 @@ def is_cluster_ending(config: Config) -> bool:
 
 def _why_needed(run: Run, node_id: str) -> str:
     plan = run.plan
-    if run.is_guest or run.phase is Phase.ENDING:
-        is_going = run.standing is Standing.GUEST and is_cluster_ending(plan.config)
-        return "its members could still take the archive over" if is_going else ""
-    if run.standing is Standing.RELEASING or is_cluster_ending(plan.config):
+    if run.phase is Phase.ENDING:
+        return ""
+    if run.place is not None and holds_up_drain(run.place, is_cluster_ending(plan.config)):
+        if run.is_guest:
+            return "its members could still take the archive over"
         return f"it has not handed its archive over yet{f' ({run.hindrance})' if run.hindrance else ''}"
+    if run.is_guest:
+        return ""
     layout = records.find_layout(plan)
     reports = actors.describe(plan, layout.members(plan.config)).reports
     why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
@@ -671,10 +674,10 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     while not (directory := participant.listed).members and time.monotonic() < until_s:
         time.sleep(_LOOK_AGAIN_S)
     status = _status_of(plan, placement.observed_in(directory), {}, [])
-    waiting = (*own.acceptors, *own.replicas, *own.registries) if run.standing is Standing.GUEST else ()
+    waiting = (*own.acceptors, *own.replicas, *own.registries) if run.has_members else ()
     absent = ", ".join(f"{each.role} {each.index}" for each in waiting if not each.alive)
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
-    part = "takes over after it" if run.standing is Standing.GUEST else "is only a client"
+    part = "takes over after it" if run.has_members else "is only a client"
     note = f"the members run in another cluster, which owns {ownership.chain_of(plan)}. This one {part}."
     warnings, notes = (*status.warnings, *warning), (run.hindrance or note, *status.notes)
     return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)

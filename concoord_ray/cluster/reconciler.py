@@ -26,7 +26,6 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.archive.standing import Standing
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, placement, records
 from concoord_ray.cluster.directory_watch import DirectoryWatch
@@ -132,7 +131,7 @@ class Reconciler:
         if run is None or run.phase is Phase.ENDING:
             actors.kill(plan.reconciler_name)
             return
-        if run.standing is Standing.CLIENT:  # It has no members. This actor only creates its gateways.
+        if not run.has_members:  # It has no members. This actor only creates its gateways.
             return
         layout = run.layout or Layout.first(plan.config)
         if (layout != self._realized or run.phase is Phase.STARTING) and self._realize(layout) is None:

@@ -45,7 +45,7 @@ from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.directory import Boot
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.standing import Place, Standing
+    from concoord_ray.archive.standing import Place
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
@@ -220,9 +220,19 @@ class Run(msgspec.Struct, frozen=True):
         return replace(self, encoded_place=msgspec.msgpack.encode(place), waits_for="", hindrance="")
 
     @property
-    def standing(self) -> Standing | None:
-        """The run's standing, None without an archive."""
-        return None if self.place is None else self.place.standing
+    def is_owner(self) -> bool:
+        """Whether the run has an archive, and owns it."""
+        return (place := self.place) is not None and place.is_owner
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the run has an archive, and is about to own it."""
+        return (place := self.place) is not None and place.is_claiming
+
+    @property
+    def has_members(self) -> bool:
+        """Whether the run has members, which only a mere client of another cluster has not."""
+        return (place := self.place) is None or place.has_members
 
     @property
     def is_guest(self) -> bool:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
 
 from msgspec.structs import replace
 
-from concoord_ray.archive.standing import Reason, Source, Standing, Wish
+from concoord_ray.archive import standing
+from concoord_ray.archive.standing import Place, Reason, Source, Wish
 from concoord_ray.cluster import actors, liaison, members, ownership, records
 from concoord_ray.cluster.attachment import detach
 from concoord_ray.cluster.lookout import Look, Lookout, find_ready_guest, is_guest_starting
@@ -22,13 +24,24 @@ _LOOK_AGAIN_S, _LIST_AGAIN_S = 0.05, 0.5
 _NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
 
 
-def _change_wish(plan: Plan, change: Callable[[Run, Wish], Wish]) -> Wish | None:
-    """Change the cluster's wish, and return the earlier one. Return None if the cluster's run is ending or gone."""
+def _change_wish(plan: Plan, change: Callable[[Place, str], Wish]) -> Wish:
+    """Give the cluster the wish ``change(place, waits_for)``, unless its run is ending. Return the earlier wish."""
     while (run := records.find_current(plan)) is not None and run.place is not None and run.phase is not Phase.ENDING:
-        wish = change(run, run.place.wish)
+        wish = change(run.place, run.waits_for)
         if wish is run.place.wish or records.change_place(run, replace(run.place, wish=wish)):
             return run.place.wish
-    return None
+    return Wish.STAND_BY
+
+
+@contextlib.contextmanager
+def _requesting(plan: Plan, wish: Wish | None) -> Iterator[None]:
+    """Record a user's request, and withdraw it if the block raises."""
+    earlier = _change_wish(plan, partial(standing.requested, wish=wish))
+    try:
+        yield
+    except BaseException:
+        _change_wish(plan, lambda place, _: standing.withdrawn(place, wish, earlier))
+        raise
 
 
 def _has_liaison(plan: Plan) -> bool:
@@ -41,30 +54,17 @@ def settle(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bool) -> P
     ``wish`` is what the caller has asked for, if anything. It never takes from a cluster the right to take over.
     ``is_ours`` says whether this process has begun the run. Returns None if the cluster's run is stopped meanwhile.
     """
-
-    def raised(run: Run, old: Wish) -> Wish:
-        if old is Wish.LEAVE and not run.is_leaving:
-            return wish or Wish.STAND_BY
-        if wish is Wish.OWN and old in (Wish.CALL, Wish.STAND_BY) and run.standing is not Standing.OWNER:
-            return wish
-        return Wish.STAND_BY if (old, wish) == (Wish.CALL, Wish.STAND_BY) else old
-
-    before = _change_wish(plan, raised)
-    try:
+    with _requesting(plan, wish):
         if is_ours:
             _start_own(plan, until_s)
-        return _await_settled(plan, until_s, must_own=wish is Wish.OWN, is_ours=is_ours)
-    finally:
-        back = Wish.CALL if before is Wish.CALL else Wish.STAND_BY
-        if wish is Wish.OWN:  # Unless it is fulfilled, it must not take effect at some later time.
-            _change_wish(plan, lambda run, old: (back if run.is_guest else Wish.STAND_BY) if old is wish else old)
+        return _await_settled(plan, wish, until_s, is_ours=is_ours)
 
 
 def _start_own(plan: Plan, until_s: float) -> None:
     """Start the members of a cluster's first run in this process, which so gets the errors. Remove it if that fails."""
     try:
         liaison.Liaison(plan).claim(until_s)
-        if (run := records.find_run(plan)) is not None and run.standing is Standing.GUEST:
+        if (run := records.find_run(plan)) is not None and run.is_guest and run.has_members:
             liaison.wake_liaison(plan)
             members.await_members(plan, until_s)
     except BaseException as error:
@@ -75,48 +75,48 @@ def _start_own(plan: Plan, until_s: float) -> None:
         raise
 
 
-def _await_settled(plan: Plan, until_s: float, *, must_own: bool, is_ours: bool) -> Plan | None:
+def _await_settled(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bool) -> Plan | None:
     is_woken = False
     while (run := records.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.place is not None
-        if run.standing is Standing.CLAIMING and not _has_liaison(plan):
+        if run.is_claiming and not _has_liaison(plan):
             if run.view is not None or run.place.source is Source.NOTHING:  # Any process can finish such a start.
                 liaison.Liaison(run.plan).step(run, until_s)
         elif not is_woken:
             liaison.wake_liaison(run.plan)
             is_woken = True
-        elif run.standing is Standing.OWNER:
-            if _serves(run.plan, until_s, must_write=is_ours):
-                return run.plan
-        elif run.waits_for == Reason.SETTLED and not must_own:
+        elif standing.is_fulfilled(run.place, run.waits_for, wish) and _serves(run, until_s, must_write=is_ours):
             return run.plan
         if time.monotonic() > until_s:
-            raise _unsettled(run, must_own=must_own)
+            raise _unsettled(run, must_own=wish is Wish.OWN)
         time.sleep(_LOOK_AGAIN_S)
     return None
 
 
-def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
+def _serves(run: Run, until_s: float, *, must_write: bool) -> bool:
     """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first link."""
+    if not run.is_owner:
+        return True
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
-            ownership.await_writer(plan, until_s, outcome)
-    return (report := ownership.find_report(plan)) is None or not report.is_ending
+            ownership.await_writer(run.plan, until_s, outcome)
+    return (report := ownership.find_report(run.plan)) is None or not report.is_ending
 
 
 def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
     assert run.place is not None
     name = run.plan.name
-    if run.standing is Standing.CLAIMING and not _has_liaison(run.plan):
+    if run.is_claiming and not _has_liaison(run.plan):
         if run.place.source is Source.RECOVERY:
             return members.unfinished_recovery(run.plan)
         return ConfigurationError(
             f"Another process is starting the ensemble {name!r} from its archive, and has not finished. If it has "
             f"died, call concoord.shutdown({name!r}), which loses nothing then, and start again."
         )
-    if run.standing in (Standing.CLAIMING, Standing.RELEASING):
-        why = f"It is still {run.standing.value} {ownership.chain_of(run.plan)}, and goes on with that."
+    if not (run.is_guest or run.is_owner):
+        doing = "claiming" if run.is_claiming else "releasing"
+        why = f"It is still {doing} {ownership.chain_of(run.plan)}, and goes on with that."
     elif must_own:
         why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
     else:
@@ -136,21 +136,17 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
     release has begun. Safe to repeat.
     """
     run = records.find_current(plan)
-    is_starting = run is not None and run.standing is Standing.CLAIMING and not _has_liaison(plan)
+    is_starting = run is not None and run.is_claiming and not _has_liaison(plan)
     if run is None or run.place is None or run.phase is Phase.ENDING or is_starting:
         kill(plan)
         return
-    if run.standing is Standing.OWNER:
+    if run.is_owner:
         ownership.await_writer(run.plan, until_s, _NOT_STOPPED)
         if not _await_guest(run, guest_timeout_s):
             detach(plan.name)  # The next cluster need not wait for this process's lease.
-    before = _change_wish(plan, lambda *_: Wish.LEAVE) or Wish.STAND_BY
-    try:
+    with _requesting(plan, Wish.LEAVE):
         liaison.wake_liaison(run.plan)
         run = _await_stop(plan, until_s)
-    except BaseException:
-        _change_wish(plan, lambda run, old: before if run.standing is Standing.OWNER else old)
-        raise
     if run is None:
         detach(plan.name)
         members.sweep(plan.name)
@@ -187,10 +183,10 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
 
 def _not_stopped(run: Run) -> Exception:
     plan = run.plan
-    if run.standing is Standing.OWNER:
+    if run.is_owner:
         return ownership.trouble(plan, ownership.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
-    if run.standing is Standing.RELEASING and not ((report := ownership.find_report(plan)) and report.is_over):
+    if not (run.is_guest or run.is_claiming) and not ((report := ownership.find_report(plan)) and report.is_over):
         outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
         return ownership.trouble(plan, report, outcome)
     return ArchiveUnavailable(

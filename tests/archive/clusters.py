@@ -23,6 +23,7 @@ from concoord_ray.archive.standing import (
     End,
     Follow,
     Place,
+    Reason,
     Release,
     Secret,
     Source,
@@ -53,6 +54,8 @@ class Cluster(NamedTuple):
     #: None before ``init``, after a shutdown and after a loss.
     place: Place | None
     retention_s: float
+    #: The wish with which it has started.
+    first_wish: Wish
     #: The step that it has chosen and not yet taken, with the link that it has seen.
     chosen: tuple[Step, ChainLink | None] | None = None
     #: Whether no other cluster reaches its members.
@@ -219,6 +222,12 @@ def look(world: World, index: int, own: Cluster | None = None) -> Step | None:
     step = standing.next_step(own.place, Look(world, own))
     if isinstance(step, End) and goes_on_elsewhere(world, own.place):
         check(standing.next_step(own.place, Look(world, own, holds_here=True)) != step, "S9: holders are cut off")
+    waits_for = step.reason if isinstance(step, Wait) else ""
+    if not own.place.is_owner:
+        check(not standing.is_fulfilled(own.place, waits_for, Wish.OWN), "S11: take_over returns in a guest")
+        check(own.place.remote_owner or not standing.is_fulfilled(own.place, waits_for, None), "S11: nobody is called")
+    if own.is_drained and own.place.run and not standing.holds_up_drain(own.place, is_drained=True):
+        check(own.place.standing is Standing.CLIENT, "S12: a drain returns while members may serve")
     return None if isinstance(step, Wait) else step
 
 
@@ -272,12 +281,22 @@ def disturbances(world: World, index: int) -> Iterator[World]:
         return
     if not own.is_drained:
         yield world.having(index, is_drained=True)
-    yield world.having(index, place=replace(place, wish=Wish.LEAVE), chosen=None)
-    if place.standing is Standing.GUEST and place.wish is Wish.STAND_BY:
-        yield world.having(index, place=replace(place, wish=Wish.OWN), chosen=None)
+    for wish in wishes_after_requests(place, own.first_wish) - {place.wish}:
+        yield world.having(index, place=replace(place, wish=wish), chosen=None)
     if place.standing is Standing.OWNER and not own.is_drained:  # A drained cluster refuses a recovery.
         recovering = Place(place.cluster, Wish.RECOVER, deposed=run_id(own))
         yield failed._replace(lossy=lossy).having(index, place=recovering, chosen=None, is_ahead=False, is_over=False)
+
+
+def wishes_after_requests(place: Place, earlier: Wish) -> set[Wish]:
+    """Return the cluster's wish after each request of a user, and after the failure of the last one."""
+    after = {standing.requested(place, "", wish) for wish in (None, Wish.CALL, Wish.STAND_BY, Wish.OWN)}
+    check(place.wish is Wish.CALL or Wish.CALL not in after, "S10: a cluster loses the right to take over")
+    undone = standing.withdrawn(place, place.wish, earlier)
+    check(undone is not Wish.OWN, "S10: a failed take_over goes on asking")
+    if place.wish is Wish.LEAVE:  # An init ends a shutdown that only waits for holders.
+        after.add(standing.requested(place, Reason.HOLDERS if place.is_outside else "", None))
+    return {*after, undone, standing.requested(place, "", Wish.LEAVE)}
 
 
 def successors(world: World) -> Iterator[World]:
@@ -333,7 +352,7 @@ def check_is_settled(world: World) -> None:
 
 def search(wishes: tuple[Wish, ...], budget: int) -> int:
     """Visit every state of clusters that start at once with these wishes. Return their number, or raise Breach."""
-    clusters = (Cluster(Place("abc"[index], wish), retention_s=3.0 - index) for index, wish in enumerate(wishes))
+    clusters = (Cluster(Place("abc"[index], wish), 3.0 - index, wish) for index, wish in enumerate(wishes))
     first = World(tuple(clusters), budget=budget)
     parents: dict[World, World | None] = {first: None}
     waiting, settled = deque([first]), set[World]()

@@ -60,6 +60,15 @@ def test_no_order_of_steps_breaks_a_rule(wishes: tuple[Wish, ...], faults: int) 
         ("_is_reserved", "not seen.is_silent", "True", "S8"),
         ("as_owner", "(Wish.OWN, Wish.RECOVER)", "(Wish.RECOVER,)", "S8"),
         (
+            "requested",
+            "(place.wish, wish) == (Wish.CALL, Wish.STAND_BY) else place.wish",
+            "wish is None else wish",
+            "S10",
+        ),
+        ("withdrawn", "place.wish is wish is Wish.OWN", "False", "S10"),
+        ("is_fulfilled", "waits_for == Reason.SETTLED", "bool(waits_for)", "S11"),
+        ("holds_up_drain", "place.has_members", "not place.is_outside", "S12"),
+        (
             "next_step",
             "place.remote_owner is not None and not seen.holds_here",
             "not (place.remote_owner and seen.holds_here)",
@@ -115,6 +124,14 @@ def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
     last = ChainLink(1, LinkKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
     assert standing.owner_to_join(Place("blue", wish, part), step, seen) == owner
+
+
+@pytest.mark.parametrize(("generation", "step"), [(5, Begin), (6, ClaimAfter)])
+def test_a_guests_members_claim_only_with_a_higher_generation_than_the_last_owners(generation: int, step: type) -> None:
+    release = ChainLink(1, LinkKind.RELEASE, RunInfo("theirs", "id", 5, "id", 1, "3"), 0, 0, 0)
+    place = Place("blue", STAND_BY, Standing.GUEST, RunInfo("ours", "id", generation, "id", 1, "3"))
+    seen: Any = SimpleNamespace(last=release, is_drained=False)
+    assert isinstance(next_step(place, seen), step)
 
 
 def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:

@@ -82,7 +82,7 @@ def test_a_liaison_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_it
         work(guest)
     run, last = work(guest), chain.end().link
     assert run is not None
-    assert (run.standing, run.plan.run_id, last.number) == (Standing.OWNER, last.owner.run_id, 2)
+    assert (run.is_owner, run.plan.run_id, last.number) == (True, last.owner.run_id, 2)
     assert run.plan.ensemble != OTHER_OWNER.ensemble
     assert run.plan.generation > GENERATION
 
@@ -100,7 +100,7 @@ def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.
     monkeypatch.setattr(lookout, "is_cluster_ending", lambda _: True)
     run = work(guest_with(config))
     assert run is not None
-    assert (run.standing, run.waits_for) == (Standing.CLIENT, Reason.VACANCY)
+    assert (run.has_members, run.waits_for) == (False, Reason.VACANCY)
 
 
 @pytest.mark.parametrize(
