@@ -14,7 +14,7 @@ from typing import Any
 
 def install() -> None:
     """Install the hook now if Ray is imported, and otherwise when it is."""
-    if "ray" in sys.modules:
+    if sys.modules.get("ray") is not None:
         _hook_into_ray()
     else:
         sys.meta_path.insert(0, _RayFinder())
