@@ -21,6 +21,8 @@ All of this runs on the client's loop, except for the methods marked as callable
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import enum
 import logging
 import secrets
 import time
@@ -129,6 +131,31 @@ _UNCONFIRMED = (
 _NO_EFFECT = "The call timed out. It has no effect: a retry is safe."
 
 
+class _Loss(enum.Enum):
+    """How far this process is with telling a caller what a recovery or a restart of the ensemble has taken from it.
+
+    Exactly one call gets a SessionExpired for that::
+
+                 restart              it held something           a method is called
+        NONE ───────────▶ POSSIBLE ─────────────────────▶ UNTOLD ───────────────────▶ TELLING ──▶ NONE
+         │ ▲                 │                             ▲  ▲                          │
+         │ └─────────────────┘ it held nothing             │  └──────────────────────────┘
+         └─────────────────────────────────────────────────┘      that caller has stopped waiting
+                              recovery
+    """
+
+    NONE = enum.auto()
+    #: The ensemble is being asked whether the former session held anything. All calls wait for the answer.
+    POSSIBLE = enum.auto()
+    #: The next call of a method is not sent, and gets the error.
+    UNTOLD = enum.auto()
+    #: That call waits, while the ensemble is being asked up to when its state was kept. Other calls go on.
+    TELLING = enum.auto()
+
+
+_NO_LOSS = _Loss.NONE  # Every call checks for it, and a global is quicker than an enum's attribute.
+
+
 class CallTracker(LeaderClient):
     """The session of this process in one ensemble, and its unfinished calls."""
 
@@ -154,13 +181,9 @@ class CallTracker(LeaderClient):
         self.is_gone = False
         #: Whether it is gone because its state goes on in a recovered ensemble.
         self.is_recovered = False
-        #: The id of the ensemble that this process used before a recovery or a restart, until a caller has been told.
-        self.former = ""
-        #: Whether the next call of a method is the one to tell. It fails with SessionExpired.
-        self.must_report_recovery = False
-        #: The session that this process had when its ensemble stopped, until it is known that this held nothing, or a
-        #: caller has been told. Calls wait while the restarted ensemble is being asked about it.
-        self._left_session, self._is_asking = OWN, False
+        self._loss = _Loss.NONE
+        #: The id of the ensemble in which this process has had that loss; after a restart, also its session there.
+        self._former_ensemble, self._former_session = "", OWN
         #: The call that started last. It is None once the leader has answered that call, which shows that the leader
         #: has received all earlier calls too.
         self.newest: PendingCall | None = None
@@ -185,7 +208,7 @@ class CallTracker(LeaderClient):
         self._last_session = OWN
         #: Whether a session has expired while it held a grant, and no caller has got an error for that yet. The next
         #: call then fails with SessionExpired.
-        self._must_report_loss = False
+        self._must_report_expiry = False
         #: The calls by state. ``_refused`` and ``_queued`` both have ``QUEUED`` calls; those in ``_refused`` started
         #: earlier.
         self._refused: dict[PendingCall, None] = {}
@@ -308,9 +331,7 @@ class CallTracker(LeaderClient):
         session = self._session
         if session is None or session.id is None or (call.session and call.session != session.id):
             return None
-        if self.must_report_recovery and _can_report(call):
-            return None
-        if self._is_asking and not call.session:  # The question, like all of the tracker's own commands, has one.
+        if self._loss is not _NO_LOSS and (self._is_to_tell(call) or self._waits_for_answer(call)):
             return None
         try:
             call.entry = session.entry(call.command, readonly=call.readonly)
@@ -318,6 +339,14 @@ class CallTracker(LeaderClient):
             call.state = DONE
             call.fail(ConfigurationError(f"The call was not sent, since it cannot be encoded: {error}."))
         return call.entry
+
+    def _is_to_tell(self, call: PendingCall) -> bool:
+        """Return whether this call gets the error for a loss. A proxy's ``repr`` would hide it from its caller."""
+        is_method = type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
+        return self._loss is _Loss.UNTOLD and is_method
+
+    def _waits_for_answer(self, call: PendingCall) -> bool:
+        return self._loss is _Loss.POSSIBLE and not call.session  # The tracker's own commands name their session.
 
     def answered(self, call: PendingCall, reply: Reply) -> None:
         """End a call that was executed.
@@ -338,13 +367,13 @@ class CallTracker(LeaderClient):
     @property
     def last_used(self) -> str:
         """The id of the last ensemble whose state this process has seen; empty if it has seen none."""
-        return self.former or (self.participant.boot.ensemble if self._last_session != OWN else "")
+        return self._former_ensemble or (self.participant.boot.ensemble if self._last_session != OWN else "")
 
     @property
     def left_session(self) -> int:
         """The session whose grants this process would lose without notice, if its ensemble stopped now; or ``OWN``."""
-        current = self._last_session if self._session is not None or self._must_report_loss else OWN
-        return current if self._left_session == OWN else self._left_session
+        current = self._last_session if self._session is not None or self._must_report_expiry else OWN
+        return current if self._former_session == OWN else self._former_session
 
     def succeed(self, former: str, left_session: int = OWN) -> None:
         """Have the next call of a method report what this process has lost since it used the ensemble ``former``.
@@ -352,10 +381,10 @@ class CallTracker(LeaderClient):
         That is so after a recovery, and after a restart if the ``left_session`` of the earlier client held anything.
         """
         ensemble = self.participant.boot.ensemble
-        if is_recovery(former, ensemble) and not self.former:
-            self.former, self.must_report_recovery = former, True
-        elif former == ensemble and left_session != OWN and not self.former:
-            self.former, self._left_session, self._is_asking = former, left_session, True
+        if self._loss is _Loss.NONE and is_recovery(former, ensemble):
+            self._former_ensemble, self._loss = former, _Loss.UNTOLD
+        elif self._loss is _Loss.NONE and former == ensemble and left_session != OWN:
+            self._former_ensemble, self._former_session, self._loss = former, left_session, _Loss.POSSIBLE
 
     def closed_error(self, *, may_have_run: bool, gives_back: bool = False) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
@@ -384,56 +413,53 @@ class CallTracker(LeaderClient):
             call.state, self._sent[entry.session, entry.seq], self.newest = SENT, call, call
             message = Read(entry) if call.readonly else Request(entry)
             self.requests.submit(message, time.monotonic(), was_sent=call.may_be_sent)
-        elif self.must_report_recovery and _can_report(call):
-            self._report_recovery(call)
-        elif call.session or self._must_report_loss:
-            call.state, self._must_report_loss = DONE, False
+        elif self._is_to_tell(call):
+            self._tell_of_loss(call)
+        elif call.session or self._must_report_expiry:
+            call.state, self._must_report_expiry = DONE, False
             call.fail(_expiry_for(call, _LOST if call.session else _EXPIRED))
         elif call.state is not DONE:
             call.state, self._queued[call], self.newest = QUEUED, None, call
             self.open_session()
 
-    def _report_recovery(self, call: PendingCall) -> None:
-        """Fail a call with the one SessionExpired of a recovery or restart, once the ensemble has said what was kept.
-
-        If the caller does not get that error, for example because it has timed out, the next call gets it.
-        """
-        boot = self.participant.boot
+    def _tell_of_loss(self, call: PendingCall) -> None:
+        """Fail a call with the one SessionExpired of a loss, once the ensemble has said what was kept."""
+        boot, former = self.participant.boot, self._former_ensemble
 
         def tell(question: PendingCall) -> None:
             assert question.ending is not None
-            self.must_report_recovery = True
+            self._loss = _Loss.UNTOLD
             try:
                 kept_until_ns = unpack(question.ending)
             except ConcoordError as error:
                 call.fail(error)
                 return
             if call.ending is None:
-                text = _RESTARTED if self.former == boot.ensemble else _recovery_text(boot.name, kept_until_ns)
+                text = _RESTARTED if former == boot.ensemble else _recovery_text(boot.name, kept_until_ns)
                 logger.warning("%s", text)  # Nobody may read the call's ObjectRef.
-                self.former, self._left_session, self.must_report_recovery = "", OWN, False
+                self._forget_loss()
                 call.fail(_expiry_for(call, text))
 
-        call.state, self.must_report_recovery = DONE, False
-        question = PendingCall(KeptUntil(self.former), readonly=True)
+        call.state, self._loss = DONE, _Loss.TELLING
+        question = PendingCall(KeptUntil(former), readonly=True)
         question.on_end = tell
         self._send(question)
 
-    def _ask_about_left_session(self, session: int) -> None:
+    def _ask_about_former_session(self, session: int) -> None:
         def go_on(question: PendingCall) -> None:
             assert question.ending is not None
-            try:
-                self.must_report_recovery = unpack(question.ending)
-            except ConcoordError:  # Without an answer, it may have held something.
-                self.must_report_recovery = True
-            if not self.must_report_recovery:
-                self.former, self._left_session = "", OWN
-            self._is_asking = False
+            self._loss = _Loss.UNTOLD
+            with contextlib.suppress(ConcoordError):  # Without an answer, it may have held something.
+                if not unpack(question.ending):
+                    self._forget_loss()
             self._send_queued()
 
-        question = PendingCall(HasGrants(self._left_session), readonly=True)
+        question = PendingCall(HasGrants(self._former_session), readonly=True)
         question.session, question.on_end = session, go_on
         self._send(question)
+
+    def _forget_loss(self) -> None:
+        self._loss, self._former_ensemble, self._former_session = _Loss.NONE, "", OWN
 
     def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
         """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
@@ -631,13 +657,13 @@ class CallTracker(LeaderClient):
                 call.fail(self._late() if call.flags & GIVES_BACK else error)
                 self.cancel(call)
             return
-        self.refusal, self._must_report_loss = None, False
+        self.refusal, self._must_report_expiry = None, False
         session.opened(number)
         last, self._last_session = self._last_session, number
         if last != OWN:
             self._send_own(Keep(OWN, Keeping.GOES_ON, last_session=last), number)
-        elif self._is_asking:
-            self._ask_about_left_session(number)
+        elif self._loss is _Loss.POSSIBLE:
+            self._ask_about_former_session(number)
         self.gateway.watch(number)
         self._send_queued()
 
@@ -650,9 +676,9 @@ class CallTracker(LeaderClient):
         """Forget a session that has ended. Return True if it held nothing, so that no caller needs an error."""
         is_harmless: bool = decode_refusal(refusal.payload).was_idle
         if refusal.session == self.session_id:
-            self._session, self._must_report_loss = None, not is_harmless
+            self._session, self._must_report_expiry = None, not is_harmless
         if call is not None and call.ending is None and refusal.session == self._last_session:
-            self._must_report_loss = False
+            self._must_report_expiry = False
         return is_harmless
 
     def replaced_by(self, following: str) -> None:
@@ -662,7 +688,7 @@ class CallTracker(LeaderClient):
     def gone(self, following: str = "") -> None:
         """End all unfinished calls and stop, since the ensemble no longer exists. ``following`` may take its name."""
         self.replaced_by(following)
-        self._left_session = self.left_session
+        self._former_session = self.left_session
         self._session, self.is_gone = None, True
         self._on_stop()
         self.abandon()
@@ -761,11 +787,6 @@ class CallTracker(LeaderClient):
         logger.critical("the connection to ensemble %r failed", self.participant.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
-
-
-def _can_report(call: PendingCall) -> bool:
-    """Return whether a call is one of a method, whose caller sees its error. A proxy's ``repr`` would hide it."""
-    return type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
 
 
 def _recovery_text(name: str, kept_until_ns: int) -> str:

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.tracker import IDLE_TICKS, CallTracker
+from concoord_ray.client.tracker import IDLE_TICKS, CallTracker, _Loss
 from concoord_ray.errors import (
     CallCancelled,
     CallTimeout,
@@ -457,7 +457,7 @@ def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left
         assert isinstance(question, Read)
         process.answer(question.entry.seq, 86_400 * 10**9)
 
-    process.tracker.former, process.tracker.must_report_recovery = "the lost ensemble", True
+    process.tracker._former_ensemble, process.tracker._loss = "the lost ensemble", _Loss.UNTOLD
     process.tracker.cancel(process.begin())
     answer_question()
     told = process.begin()
