@@ -13,7 +13,7 @@ import concoord_ray as concoord
 class Scheduler:
     def __init__(self, election, database):
         self.election, self.db = election, sqlite3.connect(database, timeout=60, isolation_level=None)
-        self.db.execute("create table if not exists runs (token integer, job text)")
+        self.db.execute("create table if not exists runs (token bigint, job text)")
 
     def campaign(self):
         self.token = self.election.campaign()  # Waits to lead. Each leader's token is higher than the last one's.

@@ -61,6 +61,7 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     Resume,
 )
+from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.reports import (
     ObjectReport,
     SessionUses,
@@ -345,7 +346,7 @@ def _first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, 
     if config.archive:
         return first_run(name, config, given, wish, until_s)
     if (run := find_stopped(name, config, until_s)) is None:
-        return Run(Plan(name, uuid.uuid4().hex, records.new_secret(), config))
+        return Run(Plan(name, uuid.uuid4().hex, records.new_secret(), config, next_generation(time.time())))
     run = for_restart(run, given)
     if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
         return first_run(name, run.plan.config, given, wish, until_s)

@@ -45,7 +45,7 @@ from concoord_ray.cluster.members import (
     shut_down_error,
 )
 from concoord_ray.cluster.records import Plan, Rescued, Run
-from concoord_ray.cluster.restart import find_replaced, find_saved, next_generation
+from concoord_ray.cluster.restart import find_replaced, find_saved
 from concoord_ray.cluster.restoring import OnProgress, Restored, replayed, step, unloaded, unobserved
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.disk.files import machine_faults, make_directory, read_file, write_file
@@ -60,7 +60,8 @@ from concoord_ray.errors import (
     QuorumLost,
 )
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate
+from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate, decode_outline
+from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -194,13 +195,13 @@ def recover(
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if source is None and config.archive:
         last = _archive_if_further(name, config.archive, last, on_disks if old is None else old.generation, progress)
-    known = unloaded(last.saved).generation  # This proves, before anything is stopped, that the snapshot can be read.
     others = (0 if each is None else each.generation for each in (old, last.archived))
-    generation = next_generation((known, on_disks, *others), time.time())
+    generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
     ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
-    plan = Plan(name, ensemble, records.new_secret(), config, generation, rescued=rescued, replaced=replaced)
+    secret = records.new_secret()
+    plan = Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
@@ -445,6 +446,16 @@ def _is_healthy(plan: Plan) -> bool:
     return True
 
 
+def _last_token(old: Plan | None, saved: SavedState) -> int:
+    """Return the highest fencing token that ``saved`` knows of, or a replica of the ``old`` ensemble.
+
+    This also proves, before anything is stopped, that the snapshot can be read.
+    """
+    reports = () if old is None else actors.describe(old, actors.members_of(old)).reports.values()
+    logged = (decode_outline(value).last_token for value in saved.values[-1:])
+    return max([unloaded(saved).state.last_token, *logged, *(each.last_token for each in reports)])
+
+
 def _describe_loss(old: Plan, saved: SavedState) -> str:
     """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond ``saved``."""
     reached = max((replica.applied_slot or 0 for replica in gather_status(old).replicas if replica.alive), default=0)
@@ -485,7 +496,7 @@ def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
         return _state_in(old.config.archive, old.name, None, unobserved)
     if not living:
         why = "No replica of {name!r} is alive and has any state"
-        if old.generation and records.find_view(old) is None:
+        if not old.is_first and records.find_view(old) is None:
             why = "A recovery of the ensemble {name!r} from a backup has not finished"
         raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
     index, data = _state_of_any(old, living, until_s)

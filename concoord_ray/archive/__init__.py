@@ -40,7 +40,7 @@ The rules:
 4. The next start restores the last link's state. Its claim comes last, just before the first view is decided.
 
 Calls never wait for the archive, so it is no lease: a run that is cut off from both the bucket and its successor goes
-on serving. Its generation is lower than its successor's, so fencing tokens still tell them apart.
+on serving. Its generation is far below its successor's, so fencing tokens still tell them apart.
 
 **Between clusters**, the pure ``standing.next_step`` decides every start, recovery, hand-over and takeover.
 ``cluster.lookout`` finds out what it asks for, ``cluster.liaison`` takes the step, and ``cluster.wishes`` has ``init``,

@@ -245,7 +245,7 @@ class Begin(msgspec.Struct, frozen=True):
     #: The new run's ensemble id; empty for a new id.
     ensemble: str
     secret: Secret
-    #: Its generation is above this one. With -1 it is 0.
+    #: Its generation is above this one, which is -1 if there is none to follow.
     above_generation: int = -1
     #: Its ``archive_retention_s`` is at least this.
     least_retention_s: float = 0.0

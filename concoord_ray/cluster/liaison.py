@@ -24,7 +24,7 @@ import ray
 from msgspec.structs import replace
 
 from concoord_ray.archive import standing
-from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind, Successor
 from concoord_ray.archive.standing import (
     AskForHandOver,
@@ -46,7 +46,7 @@ from concoord_ray.cluster import actors, environment, members, ownership, record
 from concoord_ray.cluster.lookout import Look, Lookout
 from concoord_ray.cluster.monitoring import EventRecorder
 from concoord_ray.cluster.records import Phase, Plan, Run
-from concoord_ray.cluster.restart import find_replaced, next_generation
+from concoord_ray.cluster.restart import find_replaced
 from concoord_ray.cluster.restoring import OnProgress, Restored, unloaded, unobserved
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
@@ -55,6 +55,7 @@ from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import FIRST_PROTOCOL
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
@@ -94,7 +95,8 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, u
         if step.source is Source.DISKS:
             assert look.on_disks is not None
             run = for_restart(look.on_disks, given)
-            plan = replace(run.plan, generation=_generation(step, run.plan.generation), first_run_id=place.cluster)
+            generation = _generation(step, run.plan.generation)
+            plan = replace(run.plan, generation=generation, first_run_id=place.cluster, is_first=False)
             return _placed(replace(run, plan=plan), place, step, look.last)
         inherited = config if look.last is None else _inherited(config, given, look.last)
         if (planned := _plan_of(step, name, inherited, place.cluster, b"", look.last, until_s)) is not None:
@@ -133,7 +135,7 @@ def recovery_run(plan: Plan, old: Plan | None, until_s: float) -> Run:
     found = _await_begin(place, Lookout(plan.name, plan.config), until_s, lambda: True)
     assert found is not None
     step, look = found
-    return _placed(Run(replace(plan, generation=_generation(step, plan.generation - 1))), place, step, look.last)
+    return _placed(Run(replace(plan, generation=max(plan.generation, _generation(step)))), place, step, look.last)
 
 
 def _await_begin(
@@ -196,7 +198,7 @@ def _inherited(config: Config, given: Mapping[str, Any], last: ChainLink) -> Con
 
 
 def _generation(step: Begin, *known: int) -> int:
-    return 0 if step.above_generation < 0 else next_generation((step.above_generation, *known), time.time())
+    return next_generation(time.time(), (step.above_generation, *known))
 
 
 def _placed(run: Run, place: Place, step: Begin, last: ChainLink | None) -> Run:
@@ -217,9 +219,9 @@ def _plan_of(
     on_disks, replaced = find_replaced(config.storage, name) if config.storage and has_members and last else (0, ())
     if on_disks > max(0, step.above_generation):
         raise ConfigurationError(
-            f"The ensemble {name!r} in {config.storage} has gone on without {chain} since "
-            f"{time_text(on_disks * 10**9)}. To keep what the disks have, call concoord.recover({name!r}, storage=..., "
-            f"archive=..., force=True). To start from the archive, move {config.storage}/{name} away on every node."
+            f"The ensemble {name!r} in {config.storage} has gone on without {chain}. To keep what the disks have, "
+            f"call concoord.recover({name!r}, storage=..., archive=..., force=True). To start from the archive, move "
+            f"{config.storage}/{name} away on every node."
         )
     if step.secret is not Secret.KEPT:
         is_asked = step.secret is Secret.ASKED
@@ -234,7 +236,8 @@ def _plan_of(
     ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
     run_id = records.new_run_id()
     data_name = f"{ensemble}.{run_id}" if step.ensemble else ""
-    return Plan(name, ensemble, secret, config, _generation(step), run_id, None, replaced, data_name, cluster)
+    identity = name, ensemble, secret, config, _generation(step), run_id
+    return Plan(*identity, None, replaced, data_name, cluster, is_first=step.source is Source.NOTHING)
 
 
 def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:

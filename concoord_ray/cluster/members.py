@@ -138,7 +138,7 @@ def build(
         raise _stopped(plan)
     state = None
     try:
-        if plan.generation and saved is None and run.view is None:
+        if not plan.is_first and saved is None and run.view is None:
             _await_recovery(plan, until_s)
         else:
             state = _build(plan, until_s, saved, progress, claim, start_timeout_s)

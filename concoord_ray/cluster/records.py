@@ -82,8 +82,7 @@ class Plan(msgspec.Struct, frozen=True):
     ensemble: str
     secret: bytes
     config: Config
-    #: When the ensemble was last recovered or started from an archive, in seconds of wall time; 0 if it never was. A
-    #: higher generation has higher fencing tokens.
+    #: Where the run's fencing tokens begin (``protocol.generations``). A restart from the disks alone keeps it.
     generation: int = 0
     run_id: str = msgspec.field(default_factory=new_run_id)
     #: The file with the only copy of the state. Set for a run that a recovery is starting or stopping.
@@ -95,6 +94,8 @@ class Plan(msgspec.Struct, frozen=True):
     data_name: str = msgspec.field(default="", name="history")
     #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
     first_run_id: str = ""
+    #: Whether the ensemble has begun without a state, and not by a recovery or from an archive.
+    is_first: bool = True
 
     def __post_init__(self) -> None:
         force_setattr(self, "first_run_id", self.first_run_id or self.run_id)
@@ -106,7 +107,7 @@ class Plan(msgspec.Struct, frozen=True):
     def of(cls, boot: Boot) -> Plan:
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
         identity = boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id
-        return cls(*identity, replaced=boot.replaced, data_name=boot.data_name, first_run_id=boot.first_run_id)
+        return cls(*identity, None, boot.replaced, boot.data_name, boot.first_run_id, boot.is_first)
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the arguments with which a member's process is started."""
@@ -123,6 +124,7 @@ class Plan(msgspec.Struct, frozen=True):
             self.replaced,
             self.data_name,
             self.first_run_id,
+            self.is_first,
         )
 
     @property

@@ -257,7 +257,8 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     size, nodes, missing = put_together([manifest.view], [each for each in finds if each[1].ensemble == ensemble])
     config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
     plan = Plan(name, manifest.ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
-    plan = plan if ensemble == manifest.ensemble else msgspec.structs.replace(plan, data_name=ensemble)
+    data_name = "" if ensemble == manifest.ensemble else ensemble
+    plan = msgspec.structs.replace(plan, data_name=data_name, is_first=manifest.is_first)
     has_ended = _views([manifest.view], [data for _, data in finds if data.ensemble == ensemble])[-1].is_last
     run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view, has_ended=has_ended)
     return run, lack or missing
@@ -524,16 +525,6 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     return FoundState(msgspec.structs.replace(saved, config=config), f"{directory} on node {node:.8}", can_restart)
 
 
-def next_generation(known: Iterable[int], wall_s: float) -> int:
-    """Return the ``Plan.generation`` for a new recovery: the time in seconds, raised above all ``known`` generations.
-
-    The time is used because a backup does not say which recoveries were already made from it. With the backup's
-    generation plus one, two ensembles could get the same fencing tokens. ``known`` guards against a clock that was set
-    back, but only for generations whose data still exist.
-    """
-    return max(int(wall_s), *(each + 1 for each in known))
-
-
 def count_nodes(nodes: list[str]) -> int:
     """Return how many of these nodes answer."""
     asked = {_on(node, _here).remote(): node for node in nodes}
@@ -562,7 +553,7 @@ def usable(finds: Finds, able: Collection[str], data_name: str = "") -> Finds:
     node, which happens when nodes share a disk. If a ``data_name`` is given, all other data are left out too.
     """
     manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
-    latest = max((manifest.generation for manifest in manifests.values()), default=0)
+    latest = max((manifest.generation for manifest in manifests.values() if not manifest.is_first), default=0)
     past = {ensemble for ensemble, manifest in manifests.items() if manifest.generation < latest}
     past.update(ensemble for manifest in manifests.values() for ensemble in manifest.replaced)
     finds = [(node, data) for node, data in finds if data.ensemble not in past and data_name in ("", data.ensemble)]

@@ -580,8 +580,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     secret: bytes
     #: The ``Config``, encoded separately, so that the row stays readable if a later version refuses a setting.
     config: bytes
-    #: The time in seconds of the ensemble's recovery or start from an archive, else 0. If several ensembles have one
-    #: name, a restart uses the one with the highest generation.
+    #: ``Plan.generation``. If several ensembles have one name, a restart uses the one with the highest.
     generation: int
     #: The view of epoch 0.
     view: View
@@ -589,6 +588,8 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     replaced: tuple[str, ...]
     #: The minor version of the Python (11 of 3.11) whose compiled code is in the log.
     python: int
+    #: ``Plan.is_first``. Such an ensemble replaces no other, whatever its generation. Earlier releases gave it 0.
+    is_first: bool = False
 
     def __repr__(self) -> str:
         return f"<manifest of {self.name!r} ({self.ensemble}), generation {self.generation}>"  # Without the secret.

@@ -45,7 +45,6 @@ from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     EDITION,
     FIRST_EDITION,
-    GENERATION_SHIFT,
     LARGE_BYTES,
     NO_SLOT_AFTER,
     PLAIN,
@@ -80,6 +79,7 @@ from concoord_ray.protocol.commands import (
     decode_command,
     decode_large_command,
 )
+from concoord_ray.protocol.generations import LOST_TOKENS, token_floor
 from concoord_ray.protocol.marker import MARKER, Marker
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Owner
@@ -168,11 +168,6 @@ class StateMachine:
     def quarantined(self) -> tuple[Quarantine, ...]:
         """The quarantined objects."""
         return self._quarantines.listed()
-
-    @property
-    def generation(self) -> int:
-        """The generation (the time of a recovery in seconds, or 0) in which the highest fencing token was issued."""
-        return self.state.last_token >> GENERATION_SHIFT
 
     # Slots.
 
@@ -569,8 +564,9 @@ class StateMachine:
         if ensemble != state.ensemble:
             for session in state.sessions.values():
                 session.ttl_ns = 0
-            gap = zlib.crc32(ensemble.encode()) % (1 << GENERATION_SHIFT - 1)
-            state.objects.next_id = max(state.objects.next_id, generation << GENERATION_SHIFT) + gap
+            gap = zlib.crc32(ensemble.encode()) % (LOST_TOKENS // 2)
+            state.objects.next_id = max(state.objects.next_id, token_floor(generation)) + gap
+            state.last_token += LOST_TOKENS
             state.kept_until_ns = dict(
                 [*state.kept_until_ns.items(), (state.ensemble, state.wall_ns)][-_RECOVERIES_KEPT:]
             )

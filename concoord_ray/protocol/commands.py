@@ -117,12 +117,6 @@ class Quarantine(msgspec.Struct, frozen=True):
         return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
 
 
-#: A fencing token consists of the generation and a counter of this many bits. The generation is the time of the last
-#: recovery or claim of an archive in seconds, or 0. The counter holds more tokens than can be drawn in a second, and
-#: tokens stay below 2**63 until the year 2106.
-GENERATION_SHIFT = 31
-
-
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The value of one slot."""
 

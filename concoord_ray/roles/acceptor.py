@@ -338,7 +338,8 @@ def _summary(record: Record) -> str:
 def manifest_of(boot: Boot, view: View) -> Manifest:
     """Return what is needed to start the ensemble again from disk. ``view`` must be the view of epoch 0."""
     config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
-    return Manifest(boot.name, boot.ensemble, boot.secret, config, boot.generation, view, boot.replaced, python)
+    identity = boot.name, boot.ensemble, boot.secret
+    return Manifest(*identity, config, boot.generation, view, boot.replaced, python, boot.is_first)
 
 
 def _is_current(manifest: Manifest | None, boot: Boot) -> bool:

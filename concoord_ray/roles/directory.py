@@ -49,6 +49,8 @@ class Boot(msgspec.Struct, frozen=True):
     data_name: str = msgspec.field(default="", name="history")
     #: The first of the runs that have followed one another in this cluster (``Plan.first_run_id``).
     first_run_id: str = ""
+    #: Whether the ensemble has begun without a state (``Plan.is_first``).
+    is_first: bool = True
 
     def __repr__(self) -> str:
         return f"<boot of {self.role} {self.index} in {self.name!r} ({self.ensemble})>"  # Without the secret.
@@ -192,6 +194,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     #: The leader: the indices of the replicas that have not caught up, its own too, and the length of the decided log.
     lagging: tuple[int, ...] = ()
     decided_slot: int = 0
+    #: Replicas: the highest fencing token in the slots that they have applied.
+    last_token: int = 0
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -386,6 +386,7 @@ class ReplicaRole(ParticipantHandler):
             clock_jumps=self._monitor.clock_jumps,
             lagging=service.replica.lagging,
             decided_slot=service.replica.read_barrier,
+            last_token=service.last_token,
         )
 
     def _aim(self, view: View) -> None:

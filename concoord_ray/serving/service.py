@@ -41,7 +41,6 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import (
     EDITION,
     ENTROPY_BYTES,
-    GENERATION_SHIFT,
     Batch,
     Entry,
     ExpireSession,
@@ -52,6 +51,7 @@ from concoord_ray.protocol.commands import (
     Verdict,
     encode_message,
 )
+from concoord_ray.protocol.generations import token_floor
 from concoord_ray.protocol.messages import (
     Busy,
     HandingOver,
@@ -405,8 +405,8 @@ class Service:
         #: Every slot below this one is applied here.
         self.applied_slot = 0
         #: For the next batch: the last fencing token, and the calls that have raised from ``_checked_slot`` on.
-        self._last_token = self._checked_slot = 0
-        self._least_token = generation << GENERATION_SHIFT
+        self.last_token = self._checked_slot = 0
+        self._least_token = token_floor(generation)
         self._raised: dict[tuple[int, int], None] = {}
         self.quarantined: tuple[Quarantine, ...] = ()
         #: For ``HandingOver``: when this run was last known to be on its way to a release. The role sets it.
@@ -570,7 +570,7 @@ class Service:
             self.readings.applied(applied.next_slot)
         self._next_deadline_ns, self._compare_at_ns = applied.next_deadline_ns, applied.compare_at_ns
         self._backlog.applied(applied.next_slot)
-        self._overfull, self._last_token = applied.crowded, applied.last_token
+        self._overfull, self.last_token = applied.crowded, applied.last_token
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
         if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:
@@ -715,7 +715,7 @@ class Service:
     ) -> None:
         self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
-        outcomes = max(self._last_token, self._least_token), applied - self._checked_slot, raised
+        outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
         rules = EDITION, self._entropy(ENTROPY_BYTES), compares
         batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, *rules)
         self._checked_slot = applied

@@ -14,6 +14,7 @@ from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import EDITION, ENTROPY_BYTES, Batch, Entry
+from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage
@@ -38,6 +39,7 @@ class InProcessReplica:
         self.time_ns = 0
         #: The Unix time at ensemble time 0.
         self.began_ns = time.time_ns()
+        self.machine.state.last_token = next_generation(self.began_ns / 1e9)
         #: How many callbacks of timers have raised, and the last traceback that a real replica would have logged.
         self.timer_errors, self.last_traceback = 0, ""
         self._crowded: tuple[int, ...] = ()

@@ -1,4 +1,4 @@
-"""The search for the ensemble to restart from the nodes' disks, and the generation of the next one."""
+"""The search for the ensemble to restart from the nodes' disks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from concoord_ray.cluster.restart import (
     find_data,
     find_homes,
     judge,
-    next_generation,
     scan_disk,
     usable,
 )
@@ -73,9 +72,11 @@ def test_the_disks_of_an_archives_run_are_not_usable_once_a_recovery_has_replace
 
 
 def test_judge_refuses_two_unrelated_ensembles(disk: Disk, tmp_path: Path) -> None:
-    Disk(tmp_path, OTHER).vote(0, FIRST)
+    later = Disk(tmp_path, OTHER, generation=1_800_000_000_000_000)
+    later.manifest = msgspec.structs.replace(later.manifest, is_first=True)
+    later.vote(0, FIRST)
     with pytest.raises(ConfigurationError, match=f"{ENSEMBLE}, {OTHER}"):
-        judge(str(tmp_path), NAME, finds(disk))
+        judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))
 
 
 def test_judge_reports_data_without_a_manifest_as_incomplete(tmp_path: Path) -> None:
@@ -496,15 +497,3 @@ def test_find_data_fails_at_once_if_a_majority_is_damaged(disk: Disk, tmp_path: 
     answers.left += [scan(disk)]
     with pytest.raises(ConfigurationError, match="the data of 0, 1 are not there"):
         find_data(str(tmp_path), NAME, until_s=math.inf)
-
-
-@pytest.mark.parametrize(
-    ("known", "wall_s", "expected"),
-    [
-        ([0, 0], 1_800_000_000.9, 1_800_000_000),
-        ([1_800_000_000, 0], 1_800_000_060.0, 1_800_000_060),
-        ([3, 1_800_000_000], 1_500_000_000.0, 1_800_000_001),  # The clock was set back.
-    ],
-)
-def test_the_next_generation_is_higher_than_all_known_ones(known: list[int], wall_s: float, expected: int) -> None:
-    assert next_generation(known, wall_s) == expected

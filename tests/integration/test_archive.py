@@ -14,7 +14,7 @@ import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import LinkKind
 from concoord_ray.cluster import ownership
-from concoord_ray.protocol.commands import GENERATION_SHIFT
+from concoord_ray.protocol.generations import LOST_TOKENS
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.support.s3 import s3_server
@@ -172,7 +172,7 @@ def test_local_disks_win_only_while_the_archive_goes_on_from_them(
     concoord.init(name, storage=disks, **settings)
     assert add() == 3
     with lock as token:  # The disks may be a copy, and their owner cut off: its tokens must stay below.
-        assert token >> GENERATION_SHIFT > old_token >> GENERATION_SHIFT
+        assert 10**15 < old_token < token - LOST_TOKENS // 2 < 2**53
     concoord.flush(name)
     crash()
 

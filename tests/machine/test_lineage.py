@@ -36,7 +36,14 @@ def test_two_recoveries_of_one_state_have_no_new_id_in_common(log: Log, generati
         moved(snapshot, FIRST, FIRST[:16] + "b" * 16, generation),
     )
     first, second, third = sorted(each.objects.next_id for each in (log.machines[0], one, other))
-    assert min(second - first, third - second) > 1_000_000
+    assert min(second - first, third - second) > 10_000
+
+
+def test_a_recovered_state_skips_the_tokens_of_lost_calls_even_if_its_generation_is_too_low(log: Log) -> None:
+    log.machines[0].state.last_token = last = 1_800_000_000_000_000
+    recovered = moved(bytes(log.machines[0].snapshot()), FIRST, recovered_id(FIRST, "2" * 32), last - 5)
+    assert recovered.state.last_token >= last + 10**6
+    assert recovered.objects.next_id < 2**53
 
 
 def test_a_hand_over_skips_no_ids_and_is_no_recovery(log: Log) -> None:

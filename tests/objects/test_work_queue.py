@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import WorkQueue
-from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, GENERATION_SHIFT, SECOND_EDITION, Batch, CallKey
+from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, SECOND_EDITION, Batch, CallKey
 from tests.machine.log import Handle, calling, error, result
 from tests.objects.calls import RestoredStory, Story
 
@@ -413,12 +413,12 @@ def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_anot
     client, backup = story.session("p"), story.log.machines[0].snapshot()
     for count in (1, 999, 1000, 1001, 1):
         ids += client.call(client.create(WorkQueue), "put_many", range(count))
-    for name, generation in (("here", 1_800_000_000), ("here", 1_800_002_048), ("elsewhere", 0)):
+    for name, token in (("here", 1_800_000_000_000_000), ("here", 1_800_002_048_000_000), ("elsewhere", 0)):
         moving, later = StateMachine("here"), StateMachine(name)
         moving.restore(backup)
         later.restore(moving.moved_to(name))
         put = client.entry(calling(story.object_id, "put_many", range(100)))
-        now_ns, token = story.log.time_ns, generation << GENERATION_SHIFT
+        now_ns = story.log.time_ns
         later.apply_batch(later.next_slot, Batch(now_ns, now_ns, (put,), last_token=token, edition=EDITION))
         ids += result(client.only(later.take_applied().replies))
     assert len(set(ids)) == len(ids)

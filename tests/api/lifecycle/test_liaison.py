@@ -25,7 +25,7 @@ from concoord_ray.roles.archiver import run_info
 from tests.api.lifecycle.conftest import Cluster
 
 #: An owner that counts as silent at once, and whose clock was far ahead.
-GENERATION = 4_000_000_000
+GENERATION = 4 * 10**15
 OTHER_OWNER = RunInfo("other", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9})
 
 
@@ -50,7 +50,7 @@ def written_by(config: Config, owner: RunInfo) -> Chain:
 
 
 def guest_with(config: Config, wish: Wish = Wish.STAND_BY) -> Plan:
-    plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1)
+    plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1, is_first=False)
     place = Place(plan.first_run_id, wish, Standing.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
     assert records.propose(Run(plan).at(place), records.find_record(plan.name))
     return plan
@@ -143,7 +143,7 @@ def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
     monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION, ("archived",)))
     run = liaison.first_run(*arguments)
     assert run is not None
-    assert run.plan.generation == GENERATION + 1
+    assert run.plan.generation > GENERATION
     monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION + 1, ("recovered",)))
     with pytest.raises(concoord.ConfigurationError, match="has gone on without file://"):
         liaison.first_run(*arguments)
