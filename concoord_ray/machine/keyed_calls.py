@@ -128,7 +128,7 @@ class KeyedCalls:
             self._calls.keep(session, other.seq, self._answer_again(used, other, other.key))
 
     def _answer_again(self, used: UsedKey, command: Call | WaitingKey, key: CallKey) -> Answer:
-        if used.method != command.method or used.fingerprint not in (key.fingerprint, key.former):
+        if used.method != command.method or used.fingerprint not in (key.fingerprint, key.former, key.second_former):
             other = "with other arguments" if used.method == command.method else f"and not of {command.method}"
             text = (
                 f"The idempotency key {key.text!r} was used on this object for a call of {used.method}, {other}. This "

@@ -8,8 +8,8 @@ They differ in which mistake is the worse one:
 
 - A ``Sampler`` must never find equal states different, since an object would be quarantined. So it leaves out whatever
   it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget.
-- ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves nothing out,
-  and raises if there is something that it cannot read.
+- ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
+  ``==`` ignores too, and raises if there is something that it cannot read.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import math
 import re
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from itertools import islice
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
@@ -43,6 +44,9 @@ _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+#: Where pydantic 2 and 1 note which fields were given.
+_FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
+_UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
 _LAZY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 
 
@@ -242,23 +246,22 @@ def _or_nothing(read: Callable[..., Any], *arguments: Any) -> Any:
         return []
 
 
-def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None]:
-    """Return a hash of a whole value, however large, and the hash that release 0.1.0 gave it, if that was another.
+def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None, bytes | None]:
+    """Return a hash of a whole value, however large, and those that releases 0.1.0 and 0.2.0 gave it, if they differ.
 
     The order of a dict's items does not count. ``instead`` is as for ``digest``. Raises TooTangled or Unreadable.
     """
-    walk = ExactWalk(instead)
+    walk = _EqualWalk(instead)
     found = walk.hashed([value])
     if walk.is_as_before:
-        return found, None
-    try:
-        return _hash([found]), WholeWalk(instead).hashed([value])  # Hashed again, so that it equals no former hash.
-    except Exception:  # That release has refused these arguments, so no key of its has their hash.
-        return _hash([found]), None
+        return found, None, None
+    first = _or_nothing(lambda: WholeWalk(instead).hashed([value]))  # If that release refused it, no key has its hash.
+    second = walk.has_left_out and _or_nothing(lambda: _hash([ExactWalk(instead).hashed([value])]))
+    return _hash([found]), first or None, second or None  # Hashed again, so that it equals no hash of 0.1.0.
 
 
 class ExactWalk(_ContentWalk, WholeWalk):
-    """Walks over all of a value, for ``fingerprints``."""
+    """Walks over all of a value. Release 0.2.0 has computed the fingerprints of calls by this walk."""
 
     def __init__(self, instead: Instead) -> None:
         WholeWalk.__init__(self, lambda value: None if isinstance(value, type) else instead(value))
@@ -308,6 +311,39 @@ class ExactWalk(_ContentWalk, WholeWalk):
         if compute is None:  # The hash that attrs stores.
             return True
         return self.hashed([stored]) == self.hashed(_or_nothing(lambda: [compute(copy.copy(value))]))
+
+
+class _EqualWalk(ExactWalk):
+    """Leaves out what tells a request from the equal one that was read back from its JSON, as by a retry."""
+
+    has_left_out = False
+
+    @override
+    def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
+        if type_name(type(value)) not in ("datetime.datetime", "datetime.time", "uuid.UUID", "decimal.Decimal"):
+            return super().contents(value, kind)
+        self.has_left_out = True
+        # The text of a time has its offset, and not the class of its zone.
+        return [value.normalize(_UNROUNDED).as_tuple()[:] if type(value) is Decimal else str(value)]
+
+    @override
+    def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
+        if type(state) is dict and not _FIELDS_SET.isdisjoint(state) and type(state.get("__dict__")) is dict:
+            self.has_left_out = True
+            state = {name: each for name, each in state.items() if name not in _FIELDS_SET}
+            state["__dict__"] = _plainly(state["__dict__"])
+        return super()._attributes(value, state, kind)
+
+
+def _plainly(value: Any) -> Any:
+    """Return a model's fields with 1 for 1.0 and "a" for ``Kind.A``: pydantic validates JSON, but not defaults."""
+    if type(value) is dict:
+        return {key: _plainly(each) for key, each in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_plainly, value))
+    if isinstance(value, enum.Enum) and isinstance(value, (str, int)):
+        return value._value_
+    return int(value) if type(value) is float and value.is_integer() else value
 
 
 def _parameters(code: CodeType) -> tuple[Any, ...]:

@@ -397,6 +397,8 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The fingerprint that release 0.1.0 gave the same arguments, if that was another. It is never stored: it only
     #: recognizes the retry of a call that was made before the update.
     former: bytes | None = None
+    #: The same for release 0.2.0.
+    second_former: bytes | None = None
 
 
 @stored("Call", version=2)

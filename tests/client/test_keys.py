@@ -9,8 +9,11 @@ import functools
 import math
 import subprocess
 import sys
+import uuid
 from collections import OrderedDict
 from dataclasses import dataclass
+from decimal import Decimal
+from http import HTTPStatus
 from types import FunctionType, MappingProxyType
 from typing import Any
 
@@ -18,6 +21,7 @@ import cloudpickle
 import msgspec
 import numpy as np
 import pandas as pd
+import pydantic
 import pytest
 import ray
 
@@ -97,6 +101,21 @@ def using_global(amount: int) -> Any:
     return FunctionType((lambda value: value + SHARED).__code__, {"SHARED": amount, "__name__": "__main__"})
 
 
+class Payment(pydantic.BaseModel):
+    at: dt.datetime
+    id: uuid.UUID
+    fee: float = 0
+
+
+class Route(pydantic.BaseModel):
+    weights: list[float] = [0, 1]
+    status: int = HTTPStatus.OK
+
+
+PAYMENT = Payment(
+    at=dt.datetime(2026, 1, 1, tzinfo=dt.timezone(dt.timedelta(hours=1), "CET")),
+    id=uuid.UUID(int=7, is_safe=uuid.SafeUUID.safe),
+)
 SHARED = ["x"]
 EQUAL = {
     "order of a dict": ({"a": 1, "b": {"c": 2, "d": 3}}, {"b": {"d": 3, "c": 2}, "a": 1}),
@@ -105,6 +124,9 @@ EQUAL = {
     "layout of an array": (np.arange(6).reshape(2, 3), np.asfortranarray(np.arange(6).reshape(2, 3))),
     "copy of a table": (categories("b"), categories("b").copy()),
     "cycle": (cycle(), cycle()),
+    "model and its JSON": (PAYMENT, Payment.model_validate_json(PAYMENT.model_dump_json())),
+    "defaults of a model": (Route(), Route.model_validate_json(Route().model_dump_json())),
+    "zeros of a decimal": (Decimal("19.9"), Decimal("19.90")),
     "function": (adding(1), adding(1)),
     "function in a worker": (adding(1), cloudpickle.loads(cloudpickle.dumps(adding(1)))),
 }
@@ -132,6 +154,9 @@ DIFFERENT = {
     "kind of iterator": (map(bool, [1]), filter(bool, [1])),
     "module of a function": (math.sqrt, cmath.sqrt),
     "module of a class": tuple(type("Order", (), {"__module__": module})() for module in ("shop", "billing")),
+    "field of a model": (PAYMENT, PAYMENT.model_copy(update={"fee": 0.5})),
+    "offset of a time": (PAYMENT.at, PAYMENT.at.replace(tzinfo=None)),
+    "last digit of a long decimal": (Decimal("1" * 50), Decimal("1" * 49 + "2")),
     "date": (dt.date(2020, 1, 1), dt.date(2020, 1, 2)),
 }
 
@@ -176,9 +201,10 @@ def test_an_argument_that_cannot_be_read_is_refused_and_not_skipped() -> None:
         (["tea", {"size": 1}], "c12370d6db1d3e3b147bbf0b523b4bd422b1"),
         (Item("tea"), "c123dc75ab6ac542a7487aa62a15aaff0e77"),
         (np.arange(3.0), "c123eb9e207590b6320811fcf09ed854d1f9"),
+        (PAYMENT, "004c326c196f6a0bb1ba53de3cd670fb"),  # By release 0.2.0; the others are by 0.1.0.
     ],
 )
-def test_a_key_that_the_first_release_has_stored_still_knows_its_call(value: Any, stored: str) -> None:
+def test_a_key_that_an_earlier_release_has_stored_still_knows_its_call(value: Any, stored: str) -> None:
     client = Log().open()
     orders = client.create(Map)
 

@@ -176,7 +176,6 @@ def order_class() -> Any:
 def models() -> Iterator[Any]:
     order = order_class()
     yield from (order(tags={"a", "b"}), order(tags={"a"}), order(tags={"a"}, note="x"), order(tags={"a"}, more=1))
-    yield order(tags={"a"}, note=None)  # ``exclude_unset`` tells it from an order without a note.
     private = order(tags={"a"})
     private._secret = 1
     yield private
