@@ -42,7 +42,7 @@ from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, is_forked, stand_in
+from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, stand_in
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
@@ -75,6 +75,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.families import IDLE_TTL
+from concoord_ray.ray_private.worker import is_forked
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations

@@ -27,7 +27,7 @@ from concoord_ray.api.handle import Handle
 from concoord_ray.archive.standing import Wish
 from concoord_ray.client.listings import all_uses, list_all
 from concoord_ray.cluster import actors, environment, records, wishes
-from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, is_forked, stand_in
+from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, stand_in
 from concoord_ray.cluster.driver_exit import watch_exit
 from concoord_ray.cluster.liaison import first_run
 from concoord_ray.cluster.lookout import find_stopped
@@ -71,7 +71,7 @@ from concoord_ray.protocol.reports import (
     decode_uses,
     decode_wait_graph,
 )
-from concoord_ray.ray_private.worker import is_worker
+from concoord_ray.ray_private.worker import is_forked, is_worker
 from concoord_ray.runtime.methods import OnClass, method_flags
 from concoord_ray.runtime.typed import Family, Typed
 

@@ -27,7 +27,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.client.listings import KeyIterator
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, stand_in
+from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
@@ -365,6 +365,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         #: The lifeline keeps an unnamed object alive. It is None if the object exists until it is deleted.
         self._lifeline = lifeline
         pin(info.about.module)
+        handled.add(ensemble_name)
         super().__init__()
 
     @property

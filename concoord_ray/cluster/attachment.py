@@ -8,8 +8,11 @@ After a sudden loss or a recovery the process attaches to the new ensemble, whic
 ensemble itself knows of the loss, so it gets that error only if it goes on to use an old handle.
 
 A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
-child makes new attachments, with new sessions, from the addresses that its parent knew. Direct calls work in the child,
-and ``.remote()`` is refused.
+child makes new attachments, with new sessions, from the addresses that its parent knew. For that the parent attaches,
+just before the fork, to the ensembles of its handles. Direct calls work in the child, and ``.remote()`` is refused.
+
+A child that ``multiprocessing`` starts by ``spawn`` or ``forkserver`` gets only the address of its parent's cluster. At
+its first call it joins that as a driver, and reads the secret from the GCS as any other process does.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import logging
+import multiprocessing
 import os
 import socket
 import sys
@@ -34,14 +39,24 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery, find_actor
 from concoord_ray.cluster.records import Plan
-from concoord_ray.errors import ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import OWN, Command
 from concoord_ray.protocol.lineage import are_related
-from concoord_ray.ray_private.worker import TASKS, OwnRefs, actor_class, connection_check, is_worker, own_refs
+from concoord_ray.ray_private.worker import (
+    TASKS,
+    OwnRefs,
+    actor_class,
+    connection_check,
+    is_forked,
+    is_worker,
+    own_refs,
+)
 from concoord_ray.ray_private.worker import worker_id as ray_worker_id
 from concoord_ray.roles.directory import Boot, Directory, gateway_index
+
+logger = logging.getLogger(__name__)
 
 #: How long to wait for a gateway to start, how often to check for it, and how often to ask Ray again to start it.
 _GATEWAY_TIMEOUT_S = 60.0
@@ -191,6 +206,8 @@ class _OwnDiscovery(RayDiscovery):
 _attachments: dict[str, Attachment] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
+#: The names of the ensembles of which this process has had a handle.
+handled: set[str] = set()
 #: In a forked child: the plan, directory and node id of each of the parent's attachments.
 _inherited: dict[str, tuple[Plan, Directory, str]] = {}
 #: In a forked child: the parent's attachments, referenced here so that they are never finalized.
@@ -256,7 +273,7 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
     known = _attachments.get(name)
     if known is not None and known.is_usable() and _is_meant(known, ensemble, clients_id):
         return known
-    worker_id = ray_worker_id()
+    worker_id = ray_worker_id() or _join_parent()
     if not worker_id:
         return None
     with _lock:
@@ -265,7 +282,7 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
         if known is not None and is_usable and _is_meant(known, ensemble, clients_id):
             return known
         plan, directory, node_id = _inherited.get(name, (None, None, ""))
-        if plan is None and not _parents:
+        if plan is None:
             record = records.find_record(name)
             plan = None if record.is_ending else record.plan
         if plan is None:
@@ -285,11 +302,6 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
         made.adopt(ensemble)
         _attachments[name] = made
         return made
-
-
-def is_forked() -> bool:
-    """Return whether this process was forked from a process that used an ensemble. Such a child must not use Ray."""
-    return bool(_parents)
 
 
 def _is_meant(known: Attachment, ensemble: str | None, clients_id: str | None) -> bool:
@@ -333,7 +345,7 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
     found = find_attachment(name, ensemble, clients_id)
     if found is None:
         if not ray.is_initialized():
-            raise ConfigurationError("Ray is not initialized here: call ray.init() or concoord.init() first.")
+            raise ConfigurationError("Ray is not initialized here: call ray.init('auto') to join the running cluster.")
         if records.find_record(name).is_ending:
             if (known := _attachments.get(name)) is not None and known.client.tracker.is_recovered:
                 raise known.client.tracker.closed_error(may_have_run=False)
@@ -382,6 +394,40 @@ def _detach_all() -> None:
         _attachments.popitem()[1].client.close()
 
 
+class _ClusterAddress:
+    """Is pickled as the address of the cluster that this process is connected to at that moment, or as ""."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (ray.get_runtime_context().gcs_address if ray_worker_id() else "",)
+
+
+def _for_children() -> dict[str, Any]:
+    """Return the settings that ``multiprocessing`` passes on to every child, however that is started."""
+    return getattr(multiprocessing.current_process(), "_config", {})
+
+
+def _join_parent() -> bytes:
+    """In a spawned child, connect to the Ray cluster of its parent. Return this process's worker id, if it has one."""
+    with _lock:
+        if type(address := _for_children().get(__name__)) is str and address and not ray_worker_id():
+            from concoord_ray.cluster.connecting import connect  # noqa: PLC0415  # It would slow every first call.
+
+            connect(address)
+            _for_children()[__name__] = _ClusterAddress()  # After ray.shutdown this process does not join again.
+    return ray_worker_id()
+
+
+def _attach_for_child() -> None:
+    """Before a fork, find the members of the ensembles that the child may call. It cannot ask Ray for them."""
+    runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
+    for name in () if runs_program or _stand_ins or is_forked() or not ray_worker_id() else handled.copy():
+        try:
+            if (found := find_attachment(name)) is not None and not found.client.directory.members:
+                found.client.wait_until_open(found.plan.config.quorum_timeout_s)
+        except ConcoordError as error:
+            logger.warning("a forked child will not reach %r: %s", name, error)
+
+
 def _forget_in_child() -> None:
     """Drop the parent's attachments in a forked child: their threads do not run here."""
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
@@ -403,5 +449,6 @@ def name_callers() -> None:
 
 name_callers()  # At import, so that even a task's first call is identified by that task.
 atexit.register(_detach_all)
+_for_children().setdefault(__name__, _ClusterAddress())
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_in_child)
+    os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)

@@ -1,4 +1,4 @@
-"""Connect the ``concoord`` command to a Ray cluster. Hide Ray's output, and fail at once if there is no cluster."""
+"""Connect the ``concoord`` command or a spawned child to a Ray cluster: quietly, and without waiting for a dead one."""
 
 from __future__ import annotations
 

@@ -16,6 +16,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import CodeType, FrameType, GeneratorType
 from typing import Any, NamedTuple, cast
 from weakref import ref
@@ -66,6 +67,29 @@ def worker_id() -> bytes:
         return bytes(worker.worker_id) if worker.connected and worker.node is not None else b""
     except signs_of_change():
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
+
+
+def _was_forked_before_import() -> bool:
+    """Return whether the log file of this process's connection to Ray is named after another process.
+
+    If Ray's internals change: a child hangs in its first call if its parent had not used this package before the fork.
+    """
+    with contextlib.suppress(*signs_of_change(), OSError):
+        logs, known = Path(find(_WORKER, "global_worker.node.get_logs_dir_path")()), worker_id().hex()
+        own = (logs / f"python-core-{kind}-{known}_{os.getpid()}.log" for kind in ("worker", "driver"))
+        return not any(map(Path.exists, own)) and any(logs.glob(f"python-core-*-{known}_*.log"))
+    return False
+
+
+def is_forked() -> bool:
+    """Return whether this process was forked from one that was connected to Ray. Such a child must not use Ray."""
+    return _is_forked
+
+
+def _note_fork() -> None:
+    global _is_forked  # noqa: PLW0603
+    _is_forked = _is_forked or bool(worker_id())
+    TASKS.forked()
 
 
 def connection_check() -> Callable[[], bool]:
@@ -500,7 +524,7 @@ def records() -> Records:
     """Return the package's records: Ray's internal key-value store.
 
     Raises ConfigurationError if this process is connected by Ray Client: it could read the records, but reach no
-    member.
+    member. Also raises it in a fork, where any request would hang.
 
     If Ray's internals change: raise ConfigurationError. Ray Serve and Ray Jobs depend on the same store.
     """
@@ -509,6 +533,11 @@ def records() -> Records:
             "This process is connected by Ray Client (ray://...), which does not reach ensembles: their members are "
             "called directly. Run it on a node of the cluster, with ray.init() or 'ray job submit'; or make the calls "
             "in a Ray task, which runs there."
+        )
+    if is_forked():
+        raise ConfigurationError(
+            "This process was forked from one that uses Ray, so it can call only the ensembles of which its parent had "
+            "a handle at the fork. Get a handle before you fork, or start the process by 'spawn' or 'forkserver'."
         )
     names = ("_internal_kv_get", "_internal_kv_put", "_internal_kv_del", "_internal_kv_list")
     try:
@@ -650,8 +679,9 @@ class WorkerTasks:
 
 
 TASKS = WorkerTasks()
+_is_forked = bool(worker_id()) and _was_forked_before_import()
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=TASKS.forked)
+    os.register_at_fork(after_in_child=_note_fork)
 
 
 def _is_rays_own(frame: FrameType) -> bool:

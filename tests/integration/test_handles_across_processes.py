@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import operator
 import os
 import pickle
 from typing import Any
@@ -201,6 +203,28 @@ def test_a_forked_child_can_make_direct_calls(drivers: Drivers) -> None:
         """
     )
     assert printed == ["0", "12 13"]
+
+
+@ray.remote(max_calls=1)
+def use_in_a_child(counter: Any, start_method: str) -> Any:
+    with multiprocessing.get_context(start_method).Pool(1) as pool:
+        return pool.apply_async(operator.methodcaller("increment"), (counter,)).get(60)
+
+
+@ray.remote(max_calls=1)
+def look_up_in_a_fork(ensemble: str) -> Any:
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply_async(concoord.get, ("counter",), {"ensemble": ensemble}).get(60)
+
+
+@pytest.mark.parametrize("start_method", ["fork", "spawn", "forkserver"])
+def test_a_child_can_call_a_handle_that_its_parent_has_never_called(start_method: str) -> None:
+    assert ray.get(use_in_a_child.remote(concoord.Counter.remote(), start_method), timeout=120) == 1
+
+
+def test_a_fork_that_cannot_find_an_ensemble_says_so_at_once() -> None:
+    with pytest.raises(concoord.ConfigurationError, match="Get a handle before you fork"):
+        ray.get(look_up_in_a_fork.remote("unknown"), timeout=120)
 
 
 def test_a_handle_reaches_its_own_ensemble_from_a_task(own_ensemble: MakeEnsemble) -> None:
