@@ -1,18 +1,19 @@
 """Back up an ensemble, start it again from what is left or from the past, and bring one object back.
 
 ``recover`` stops the old ensemble, and until the new one runs, its state may exist only in this process. So the state
-is first written to a rescue file. Every later error names that file, and until the new ensemble runs, the ``Plan``
+is first written to a rescue directory. Every later error names it, and until the new ensemble runs, the ``Plan``
 records of both ensembles name it too (``Plan.rescued``).
 
 The ensemble's name in Ray's GCS passes directly from the old ensemble to the new one. Until the first view is decided,
 only the recovery can start its members, and callers of ``init`` wait. After an interruption the name stays taken, so
-that no empty ensemble begins in its place; the next ``recover`` continues from the file.
+that no empty ensemble begins in its place; the next ``recover`` continues from there.
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
+import shutil
 import socket
 import tempfile
 import time
@@ -45,10 +46,11 @@ from concoord_ray.cluster.members import (
     shut_down_error,
 )
 from concoord_ray.cluster.records import Plan, Rescued, Run
-from concoord_ray.cluster.restart import find_replaced, find_saved
+from concoord_ray.cluster.restart import find_in_scratch, find_replaced, find_saved
 from concoord_ray.cluster.restoring import OnProgress, Restored, replayed, step, unloaded, unobserved
 from concoord_ray.cluster.settings import config_of, with_environment
-from concoord_ray.disk.files import machine_faults, make_directory, read_file, write_file
+from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
+from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.errors import (
     CallTimeout,
     ConcoordError,
@@ -60,10 +62,12 @@ from concoord_ray.errors import (
     QuorumLost,
 )
 from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate, decode_outline
 from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 
@@ -71,7 +75,6 @@ logger = logging.getLogger(__name__)
 
 #: Timeout for fetching the state of a replica that has left the view because of a fault.
 _FAULTY_ANSWERS_S = 10.0
-_FILE_NAME = "state"
 #: An ensemble counts as lost only if it stays unhealthy for this many election timeouts.
 _PATIENCE_ELECTIONS = 3
 _LOOK_AGAIN_S = 0.1
@@ -87,10 +90,10 @@ class _RecoveredState(NamedTuple):
     saved: SavedState
     #: Where the state came from, for log messages.
     origin: str
-    #: The rescue file of an earlier recovery, if the state was read from one.
+    #: The rescue directory of an earlier recovery, if the state was read from one.
     file: Rescued | None = None
-    #: Whether the state came from a replica's memory, so that stopping the old ensemble would destroy it.
-    is_in_memory: bool = False
+    #: Whether stopping the old ensemble would destroy the state: it is from memory, or from temporary files.
+    needs_rescue: bool = False
     #: If the state came from an archive, that archive's last owner.
     archived: RunInfo | None = None
 
@@ -169,7 +172,7 @@ def recover(
     stopped, if the source is damaged or cannot be read.
 
     If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
-    from a replica's memory is kept in a file meanwhile. Error messages name that file, and the next ``recover`` on the
+    from a replica's memory is kept in a directory meanwhile. Error messages name that, and the next ``recover`` on the
     same machine finds it.
     """
     check_has_members("recover()")
@@ -198,7 +201,7 @@ def recover(
     others = (0 if each is None else each.generation for each in (old, last.archived))
     generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
-    rescued = _rescue(old, last.saved.snapshot) if old is not None and last.is_in_memory else last.file
+    rescued = _rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
     ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
     secret = records.new_secret()
     plan = Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
@@ -309,7 +312,7 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
     """Stop the ``old`` ensemble, if any, and start ``run`` from ``saved``."""
     plan = run.plan
     detach(plan.name, plan.ensemble)
-    if old is not None:  # Its plan names the rescue file too, for anyone who finds it half stopped.
+    if old is not None:  # Its plan names the rescue directory too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
     held = records.find_record(plan.name)
     is_ours = held.plan is not None and held.plan.run_id == plan.run_id
@@ -333,7 +336,7 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
 
 @contextmanager
 def _naming_rescue_file(plan: Plan) -> Iterator[None]:
-    """Name the plan's rescue file, if it has one, in any error of the block. Delete the file if the block succeeds."""
+    """Name the plan's rescue directory, if it has one, in any error of the block. Delete it if the block succeeds."""
     try:
         yield
     except BaseException as error:
@@ -348,8 +351,8 @@ def _naming_rescue_file(plan: Plan) -> Iterator[None]:
         _discard(plan.rescued)
 
 
-def _rescue(old: Plan, data: bytes) -> Rescued:
-    """Save the state of an ensemble that is about to be stopped in a rescue file, and return the file's location."""
+def _rescue(old: Plan, saved: SavedState) -> Rescued:
+    """Save the state of an ensemble that is about to be stopped in a rescue directory, laid out as a replica's."""
     storage = Path(old.config.storage) if old.config.storage else None
     with machine_faults(storage or Path(tempfile.gettempdir())):
         if storage is not None and storage.is_dir():
@@ -357,16 +360,18 @@ def _rescue(old: Plan, data: bytes) -> Rescued:
             directory = tempfile.mkdtemp(prefix="recovery-", dir=storage / old.name)
         else:  # Also if this machine is not one of those with the data.
             directory = tempfile.mkdtemp(prefix="concoord-recovery-")
-    path = Path(directory, _FILE_NAME)
-    write_file(path, data, ensemble=old.ensemble, slot=snapshot_header(data).next_slot)
+    make_directory(path := Path(directory, f"{Role.REPLICA}-rescued"))
+    log, slot = LogFiles(path), saved.first_slot
+    if saved.snapshot:
+        write_file(snapshot_path(path, slot), saved.snapshot, ensemble=old.ensemble, slot=slot)
+    log.append(Segment(saved.ensemble, slot, saved.values))
+    log.sync()
     return Rescued(socket.gethostname(), str(path))
 
 
 def _discard(rescued: Rescued) -> None:
-    path = Path(rescued.path)
     try:
-        path.unlink()
-        path.parent.rmdir()
+        shutil.rmtree(Path(rescued.path).parent)
     except OSError as error:
         logger.warning("%s is not needed any more, and could not be deleted: %s", rescued, error)
 
@@ -483,36 +488,39 @@ def _state_on_disks(name: str, storage: str, *, force: bool) -> _RecoveredState:
 
 
 def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
-    """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's file."""
+    """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's rescue."""
     found = gather_status(old)
     states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
     if old.config.storage and (on_disk := find_saved(old.config.storage, old.name, old)) is not None:
         states.append(_RecoveredState(on_disk.saved, on_disk.origin))
     best = max(states, key=lambda state: state.saved.next_slot, default=None)
-    living = [(replica.index, replica.applied_slot) for replica in _living(found) if replica.applied_slot]
-    if best is not None and all(slot <= best.saved.next_slot for _, slot in living):
+    living = [(replica.index, replica.applied_slot or 0) for replica in _living(found)]
+    if further := [(index, slot) for index, slot in living if slot > (0 if best is None else best.saved.next_slot)]:
+        index, data = _state_of_any(old, further, until_s)
+        best = _RecoveredState(SavedState.of(data), f"replica {index}", needs_rescue=True)
+    known = SavedState(old.ensemble) if best is None else best.saved
+    if not (old.config.storage or old.rescued) and (saved := find_in_scratch(old, known)).next_slot > known.next_slot:
+        return _RecoveredState(saved, "the members' temporary files", needs_rescue=True)
+    if best is not None:
         return best
-    if not living and old.config.archive and records.find_view(old) is not None:
+    if old.config.archive and records.find_view(old) is not None:
         return _state_in(old.config.archive, old.name, None, unobserved)
-    if not living:
-        why = "No replica of {name!r} is alive and has any state"
-        if not old.is_first and records.find_view(old) is None:
-            why = "A recovery of the ensemble {name!r} from a backup has not finished"
-        raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
-    index, data = _state_of_any(old, living, until_s)
-    return _RecoveredState(SavedState.of(data), f"replica {index}", is_in_memory=True)
+    why = "No replica of {name!r} is alive and has any state"
+    if not old.is_first and records.find_view(old) is None:
+        why = "A recovery of the ensemble {name!r} from a backup has not finished"
+    raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
 
 
 def _rescued_states(old: Plan) -> list[_RecoveredState]:
-    """Return a list with the state in the rescue file of an interrupted recovery; empty if there is none."""
+    """Return a list with the state in the rescue directory of an interrupted recovery; empty if there is none."""
     if old.rescued is None:
         return []
-    if not Path(old.rescued.path).is_file():
+    if not Path(old.rescued.path).is_dir():
         raise ConfigurationError(
             f"A recovery of the ensemble {old.name!r} has not finished, and its state is in {old.rescued}, which is "
-            f"not on this machine. Call recover() there, or copy the file and give its path as source=."
+            f"not on this machine. Call recover() there, or copy the directory and give its path as source=."
         )
-    saved = SavedState.of(read_file(Path(old.rescued.path))[1])
+    saved = msgspec.structs.replace(read_source(old.rescued.path, old.name, None, unobserved).saved, config=old.config)
     return [_RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
 
 
@@ -529,7 +537,7 @@ def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float)
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:
             origin = f"replica {replica.index}, which has left"
-            states.append(_RecoveredState(SavedState.of(data), origin, is_in_memory=True))
+            states.append(_RecoveredState(SavedState.of(data), origin, needs_rescue=True))
     return states
 
 

@@ -66,7 +66,7 @@ def new_run_id() -> str:
 
 
 class Rescued(msgspec.Struct, frozen=True):
-    """The location of a snapshot file that may be the only copy of an ensemble's state."""
+    """The location of a directory that may be the only copy of an ensemble's state."""
 
     host: str
     path: str
@@ -85,7 +85,7 @@ class Plan(msgspec.Struct, frozen=True):
     #: Where the run's fencing tokens begin (``protocol.generations``). A restart from the disks alone keeps it.
     generation: int = 0
     run_id: str = msgspec.field(default_factory=new_run_id)
-    #: The file with the only copy of the state. Set for a run that a recovery is starting or stopping.
+    #: The directory with the only copy of the state. Set for a run that a recovery is starting or stopping.
     rescued: Rescued | None = None
     #: The ids of earlier ensembles that a recovery has replaced by this one. Their data may still be on the disks.
     replaced: tuple[str, ...] = ()

@@ -34,6 +34,7 @@ import logging
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -61,12 +62,15 @@ from concoord_ray.disk.files import (
     slot_of,
     verify_snapshot,
 )
+from concoord_ray.disk.journal import read_all_votes
 from concoord_ray.disk.log_files import read_saved
+from concoord_ray.disk.scratch import scratch_of
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Member, Role, View, position_of
+from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, position_of
 from concoord_ray.protocol.saved import SavedState
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.ray_private.cluster import session_directory
+from concoord_ray.roles.directory import Boot, MemberReport
 
 logger = logging.getLogger(__name__)
 
@@ -525,6 +529,37 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     return FoundState(msgspec.structs.replace(saved, config=config), f"{directory} on node {node:.8}", can_restart)
 
 
+def find_in_scratch(plan: Plan, known: SavedState) -> SavedState:
+    """Return ``known``, or a later state from the snapshots and journals of a run without ``storage=``.
+
+    Tasks read them, because Ray may not have been able to restart the members while the disk was full.
+    """
+    alive, boot = alive_nodes(), plan.boot(Role.REPLICA, 0)
+    nodes = alive.keys() & records.find_layout(plan).nodes.values()
+    asked = {_on(n, _read_scratch).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
+    answers, silent = _answers(asked)
+    for node, why in sorted(silent.items()):
+        logger.warning("node %s may have a later state of %r, but %s", node, plan.name, why)
+    saved: SavedState = max([known, *(s for _, (states, _) in answers for s in states)], key=lambda s: s.next_slot)
+    values = decided([each for _, (_, journals) in answers for each in journals], saved.next_slot)
+    return msgspec.structs.replace(saved, values=saved.values + values, config=plan.config)
+
+
+def decided(journals: Iterable[set[Record]], slot: int) -> tuple[bytes, ...]:
+    """Return the values that a majority has accepted in one ballot, from ``slot`` up to the first gap."""
+    counts = Counter(record for journal in journals for record in journal)
+    views = {each.view.epoch: each.view for each in counts if type(each) is Joined}
+    votes = (each for each in counts if type(each) is Accepted and counts[each] >= views[each.epoch].quorum)
+    chosen = {(each.epoch, each.pvalue.slot): each.pvalue.value for each in votes}
+    ended = (epoch + 1 for (epoch, at), value in chosen.items() if at < slot and is_stop_sign(value))
+    epoch = max([*ended, *(view.epoch for view in views.values() if view.first_slot <= slot)], default=0)
+    values: list[bytes] = []
+    while (value := chosen.get((epoch, slot + len(values)))) is not None:
+        values.append(value)
+        epoch += is_stop_sign(value)  # Later slots of the old epoch are void (Rule P6).
+    return tuple(values)
+
+
 def count_nodes(nodes: list[str]) -> int:
     """Return how many of these nodes answer."""
     asked = {_on(node, _here).remote(): node for node in nodes}
@@ -698,6 +733,12 @@ def _reaches(root: Path) -> list[tuple[int, Path]]:
     return [(saved.next_slot, path) for path in directories if (saved := read_saved(path)) is not None]
 
 
+def _in_scratch(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Record]]]:
+    """Return the replicas' snapshots on this node that are later than ``slot``, and the acceptors' records."""
+    run = boot.data_directory(str(scratch_of(session, node))).parent
+    return [read_saved(path) for reach, path in _reaches(run) if reach > slot], read_all_votes(run)
+
+
 def _answer() -> bytes:
     return b""
 
@@ -706,4 +747,5 @@ _remote: Any = ray.remote
 _scan = _remote(num_cpus=0)(_scanned)
 _reach = _remote(num_cpus=0)(_reaches)
 _read = _remote(num_cpus=0)(read_saved)
+_read_scratch = _remote(num_cpus=0)(_in_scratch)
 _here = _remote(num_cpus=0)(_answer)

@@ -15,6 +15,9 @@ a gap, and that process starts as a new acceptor. So nothing has to be written t
 When the ring is full, the loop waits for the disk for about half a second. Then it goes on with a ``fault``, and with a
 much larger ring if shared memory has room. The frames also stay in this process until the disk takes them, which closes
 any gap.
+
+A file with a gap is set aside, and never deleted to make room. If all members die during a fault, its votes may be all
+that is left of the calls before the fault, and a recovery reads them (``read_all_votes``).
 """
 
 from __future__ import annotations
@@ -198,6 +201,7 @@ class Journal:
                 found = read_journal(path, self._tail.path)
             except ValueError as error:
                 logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", path, error)
+                path.rename(path.with_suffix(f".before-{self._tail.incarnation}"))
                 return False
             if found is None:
                 return False
@@ -327,19 +331,17 @@ class _JournalFile:
     def compact(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
         """Rewrite the file, unless the new one could not reserve its space. After an error the old one goes on."""
         with self._scratch.timed():
+            for aside in self._scratch.path.glob(f"{JOURNAL_NAME}.before-*"):  # The log has gone on without it.
+                aside.unlink()
             self._scratch.require_room(_size_of(state) + self._reserved_bytes)
             self.rewrite(incarnation, position, state)
 
     def replace(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
-        """Rewrite a file that cannot be continued. Delete it first if its space is needed."""
+        """Rewrite a file that cannot be continued."""
         with self._scratch.timed():
             self._let_go()
             self._scratch.lock()
-            try:
-                self._scratch.require_room(_size_of(state))
-            except OSError:
-                self._path.unlink(missing_ok=True)
-                self._scratch.require_room(_size_of(state))
+            self._scratch.require_room(_size_of(state))
             self.rewrite(incarnation, position, state)
 
     def rewrite(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
@@ -465,7 +467,31 @@ def read_journal(path: Path, tail_path: Path) -> Found | None:
     data = memoryview(path.read_bytes() if path.exists() else b"")
     if not data:
         return None
-    tail, state = _Tail.open(tail_path), []
+    tail, (incarnation, records, written, offset) = _Tail.open(tail_path), _read_file(data)
+    if incarnation != tail.incarnation:
+        raise ValueError(f"{tail_path} belongs to another incarnation")
+    ring = tail.read_from(written)
+    in_ring = list(_frames(memoryview(ring), written))
+    unwritten = ring[: _length_of(in_ring)]
+    if (missing := tail.end - written - len(unwritten)) > 0:
+        raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
+    records += [record for frame in in_ring for record in _decode_records(frame)]
+    return Found(tail, records, written, offset, unwritten)
+
+
+def read_all_votes(run: Path) -> list[set[Record]]:
+    """Return the records that each acceptor of a run has in its files on this node, even if later ones are missing."""
+    found: dict[int, set[Record]] = {}
+    for path in run.glob(f"*/{JOURNAL_NAME}*"):
+        with machine_faults(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just replaced, or just begun.
+            incarnation, records, _, _ = _read_file(memoryview(path.read_bytes()))
+            found.setdefault(incarnation, set()).update(records)
+    return list(found.values())
+
+
+def _read_file(data: memoryview) -> tuple[int, list[Record], int, int]:
+    """Return a file's incarnation and records, and the position and offset of their end. Raises ValueError."""
+    state = []
     for frame in _frames(data, 0):
         if not frame:
             break
@@ -473,18 +499,10 @@ def read_journal(path: Path, tail_path: Path) -> Found | None:
     else:
         raise ValueError("its beginning is damaged")
     incarnation, position = _decode_start(state[0])
-    if incarnation != tail.incarnation:
-        raise ValueError(f"{tail_path} belongs to another incarnation")
     offset = _length_of(state) + _HEADER_BYTES
-    on_disk = list(_frames(data[offset:], position))
-    written = position + _length_of(on_disk)
-    ring = tail.read_from(written)
-    in_ring = list(_frames(memoryview(ring), written))
-    unwritten = ring[: _length_of(in_ring)]
-    if (missing := tail.end - written - len(unwritten)) > 0:
-        raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
-    records = [record for frame in (*state[1:], *on_disk, *in_ring) for record in _decode_records(frame)]
-    return Found(tail, records, written, offset + written - position, unwritten)
+    later = list(_frames(data[offset:], position))
+    records = [record for frame in (*state[1:], *later) for record in _decode_records(frame)]
+    return incarnation, records, position + _length_of(later), offset + _length_of(later)
 
 
 def _frames(data: memoryview, position: int) -> Iterator[memoryview]:

@@ -20,6 +20,7 @@ from concoord_ray.cluster.restart import (
     DiskScan,
     NodeData,
     _moves_to_data,
+    decided,
     find_data,
     find_homes,
     judge,
@@ -35,8 +36,8 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Joined, Member, Record, Role, View
 from concoord_ray.roles.acceptor import manifest_of
 from concoord_ray.roles.directory import Boot, MemberReport
-from tests.disk.pieces import accepted, flip, opened
-from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped
+from tests.disk.pieces import HIGH, accepted, flip, opened
+from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, proposed, view
 
 OTHER = "f" * 32
 Finds = list[tuple[str, NodeData]]
@@ -497,3 +498,17 @@ def test_find_data_fails_at_once_if_a_majority_is_damaged(disk: Disk, tmp_path: 
     answers.left += [scan(disk)]
     with pytest.raises(ConfigurationError, match="the data of 0, 1 are not there"):
         find_data(str(tmp_path), NAME, until_s=math.inf)
+
+
+def test_journals_give_only_what_a_majority_has_accepted_in_one_ballot_up_to_the_first_gap() -> None:
+    both: set[Record] = {Joined(FIRST), accepted(0, b"a"), accepted(1, b"b"), accepted(3, b"d")}
+    journals: list[set[Record]] = [{*both, accepted(2, b"c")}, {*both, accepted(2, b"c", HIGH)}]
+    assert [decided(journals, slot) for slot in (0, 1, 2, 3)] == [(b"a", b"b"), (b"b",), (), (b"d",)]
+
+
+def test_journals_are_read_across_a_stop_sign_and_without_its_void_slots() -> None:
+    second = view(1, (0, 1, 2), first_slot=1)
+    old: set[Record] = {Joined(FIRST), proposed(second), accepted(1, b"void")}
+    new: set[Record] = {*old, Joined(second), accepted(1, b"valid", HIGH, 1)}
+    assert decided([old, old], 1) == ()
+    assert decided([new, new], 0) == (proposed(second).pvalue.value, b"valid")

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.disk import journal
-from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_journal
+from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_all_votes, read_journal
 from concoord_ray.disk.scratch import ScratchSnapshots, scratch_of, sweep, tail_of
 from concoord_ray.errors import StorageBusy
 from concoord_ray.paxos.acceptor import Acceptor
@@ -192,12 +192,20 @@ def test_a_larger_ring_bridges_a_long_fault_and_is_given_back(
     voter.assert_survives()
 
 
-def test_an_acceptor_that_dies_with_a_gap_comes_back_as_a_new_one(directory: Path, disk: Disk) -> None:
-    voter = Voter(directory)
-    with disk.failing("full"):
-        voter.append(accepted(0, bytes(2000)))
+def test_an_acceptor_that_dies_with_a_gap_comes_back_as_a_new_one_and_leaves_its_votes_for_a_recovery(
+    directory: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    voter = Voter(directory, limits=LIMITS._replace(growth_bytes=1500))
+    voter.append(accepted(0))
+    voter.catch_up()
+    with disk.failing("full"), monkeypatch.context() as patch:
+        patch.setattr("concoord_ray.disk.scratch._SPARE_BYTES", 1 << 60)
+        for slot in range(1, 5):
+            voter.append(accepted(slot, bytes(2000)), Truncated(slot, 0))
+            voter.catch_up()
         voter.journal.close()
-    assert found_in(directory) == (NEW, [])
+    assert found_in(directory) == found_in(directory) == (NEW, [])
+    assert {*START, accepted(0)} in read_all_votes(directory.parent)
 
 
 def test_a_stalled_disk_is_reported_before_the_ring_is_full(

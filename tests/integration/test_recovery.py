@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import os
 import re
+import signal
 from pathlib import Path
 
 import pytest
@@ -11,9 +13,11 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.disk.journal import JOURNAL_NAME
+from concoord_ray.disk.scratch import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import await_all_alive, await_full_strength, kill, kill_with_data
+from tests.integration.members import await_all_alive, await_full_strength, data_directory, kill, kill_with_data
 from tests.integration.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -47,9 +51,33 @@ def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
     assert counter.getvalue() in (20, 21)  # The call that failed may have been applied.
     # The lock's holder belonged to the lost ensemble.
     now = concoord.get("l", ensemble=new.name).acquire_fenced(timeout=30)
-    assert now > token + (1 << 39)
+    assert 10**15 < token < now - 10**5 < 2**53
     await_full_strength(new.name)
     assert new.resize(acceptors=4).epoch >= 1
+
+
+def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last_votes(
+    own_ensemble: MakeEnsemble, caplog: pytest.LogCaptureFixture
+) -> None:
+    """That happens if all members are killed after a long fault of the disk."""
+    name = own_ensemble().name
+    counter = concoord.Counter.options(name="counter", ensemble=name).remote()
+    for _ in range(50):
+        counter.increment()
+    concoord.Counter.options(name="the last call", ensemble=name).remote()
+    status = await_full_strength(name)
+    directories = [data_directory(each) for each in status.acceptors]
+    until(lambda: all(b"the last call" in (each / JOURNAL_NAME).read_bytes() for each in directories))
+    for acceptor, directory in zip(status.acceptors, directories, strict=True):
+        assert acceptor.pid is not None
+        os.kill(acceptor.pid, signal.SIGSTOP)  # It would write its tail again.
+        tail_of(directory, find_shared_memory()).unlink()
+    for member in (*status.replicas, *status.acceptors):
+        kill(member)
+    with caplog.at_level(logging.WARNING):
+        concoord.recover(name)
+    assert re.search(r"temporary files, as it was at slot \d+ \(20", caplog.text)
+    assert concoord.get("counter", ensemble=name).getvalue() == 50
 
 
 def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: MakeEnsemble) -> None:
@@ -94,7 +122,7 @@ def test_recover_restores_an_ensemble_from_a_backup(own_ensemble: MakeEnsemble, 
     assert again.increment() == 3
     await_full_strength(new.name)
     token = concoord.get("l", ensemble=new.name).acquire_fenced()
-    assert token < 1 << 63
+    assert token < 2**53
     concoord.shutdown(old.name)  # The restored ensemble is gone too, as after a restart of Ray.
     concoord.recover(old.name, source=tmp_path / "backup", acceptors=1, replicas=1)
     assert concoord.get("l", ensemble=new.name).acquire_fenced() > token

@@ -154,6 +154,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "all_names", it.all_names)
     monkeypatch.setattr(actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(actors, "group_names", lambda _: [])
+    monkeypatch.setattr(recovery, "find_in_scratch", lambda _, known: known)
     monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
     monkeypatch.setattr(wishes, "detach", lambda _: None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,11 @@ from concoord_ray.cluster import records
 from concoord_ray.cluster.members import EnsembleStatus
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.config import Config
-from concoord_ray.disk.files import read_file, write_file
+from concoord_ray.disk.files import write_file
+from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.paxos.messages import Role, View
+from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.snapshots import header
 from tests.api.lifecycle.conftest import Cluster, Elsewhere, Stop, state
 
@@ -124,7 +127,7 @@ def test_a_failed_recovery_says_where_the_state_is_kept(lost: Cluster) -> None:
         recovery.recover("here")
     rescued = kept()
     assert str(rescued) in str(raised.value)
-    assert header(read_file(Path(rescued.path))[1]).next_slot == 500
+    assert (read_saved(Path(rescued.path)) or SavedState(OLD)).next_slot == 500
     with pytest.raises(ConfigurationError, match=rescued.path):
         ensemble.init("here", timeout_s=0.0)
 
@@ -189,9 +192,10 @@ def test_shutdown_after_an_interrupted_recovery_logs_the_kept_file(
 
 def test_the_state_is_kept_in_the_storage_directory_if_there_is_one(cluster: Cluster, tmp_path: Path) -> None:
     plan = Plan("here", OLD, b"s" * 32, Config(storage=str(tmp_path)))
-    rescued = recovery._rescue(plan, state(OLD, 7))
+    rescued = recovery._rescue(plan, saved := SavedState(OLD, b"", (b"slot 0", b"slot 1")))
+    assert read_saved(Path(rescued.path)) == saved
     assert Path(rescued.path).is_relative_to(tmp_path / "here")
-    assert Path(rescued.path).parent.stat().st_mode & 0o777 == 0o700
+    assert Path(rescued.path).stat().st_mode & 0o777 == 0o700
     recovery._discard(rescued)
     assert list((tmp_path / "here").iterdir()) == []
 
@@ -199,7 +203,7 @@ def test_the_state_is_kept_in_the_storage_directory_if_there_is_one(cluster: Clu
 def test_recover_names_the_machine_that_has_the_kept_state(lost: Cluster) -> None:
     recover_and_die(lost, "seed")
     rescued = kept()
-    Path(rescued.path).unlink()
+    shutil.rmtree(rescued.path)
     with pytest.raises(ConfigurationError, match=rf"{rescued.path} on \S+, which is not on this machine.*source="):
         recovery.recover("here")
 
