@@ -617,7 +617,7 @@ class Calls(TableEffects):
         """Return ids that are made of fencing tokens, and so do not repeat even after a restore (Rule R19).
 
         Each ensemble starts at a random place in ``_IDS``. Two ensembles that have each drawn a million tokens overlap
-        with a chance of one in four million.
+        with a chance of one in four million. So do two runs of one ensemble that begin three months or more apart.
         """
         state = self.state
         first = _IDS[(_place_of_ids(state.ensemble) + state.last_token * _IDS_PER_TOKEN) % len(_IDS)]

@@ -413,7 +413,7 @@ def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_anot
     client, backup = story.session("p"), story.log.machines[0].snapshot()
     for count in (1, 999, 1000, 1001, 1):
         ids += client.call(client.create(WorkQueue), "put_many", range(count))
-    for name, token in (("here", 1_800_000_000_000_000), ("here", 1_800_002_048_000_000), ("elsewhere", 0)):
+    for name, token in (("here", 1_798_431_217_052_114), ("here", 1_798_431_218_052_114), ("elsewhere", 0)):
         moving, later = StateMachine("here"), StateMachine(name)
         moving.restore(backup)
         later.restore(moving.moved_to(name))
