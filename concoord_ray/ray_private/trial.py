@@ -152,6 +152,7 @@ _AUTOSCALER = (
 #: Each trial, with what no longer holds if it fails. The gravest losses come first.
 _TRIALS: dict[Callable[[], object], str] = {
     _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
+    worker.process_title: "a task that is compiled to C, as by Cython, loses its locks and permits while it runs",
     lambda: worker.task_attempt() >= 0: "a task that is retried in the same worker has the locks of its last attempt",
     disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
     _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",

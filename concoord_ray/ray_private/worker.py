@@ -157,6 +157,18 @@ def task_attempt() -> int:
         return 0
 
 
+def process_title() -> str:
+    """Return the title, such as "ray::train", that Ray gives this process while it runs a task; empty between tasks.
+
+    If Ray's internals change: it is always empty. A task that is compiled to C then loses its locks while it runs.
+    """
+    try:
+        title = str(find("ray._raylet", "getproctitle")())
+    except signs_of_change():
+        return ""
+    return title if title.startswith("ray::") and not title.startswith("ray::IDLE") else ""
+
+
 def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
     """Search the stack of a worker's main thread, from ``frame`` outwards, for Ray's ``main_loop``.
 
@@ -564,7 +576,7 @@ _thread = _ThreadTask()
 class _Attempt:
     """One attempt of one Ray task."""
 
-    __slots__ = ("code", "generator", "key", "name", "title")
+    __slots__ = ("code", "generator", "key", "name", "process_title", "title")
 
     def __init__(self, name: str, key: tuple[str, int] | None, code: CodeType | None) -> None:
         self.name = name
@@ -573,17 +585,22 @@ class _Attempt:
         self.key = key
         #: The code at the bottom of the main thread's stack.
         self.code = code
+        self.process_title = process_title()
         #: The task's name in Ray's dashboard. Only the main thread can ask for it, and does so when it is first needed.
         self.title: str | None = None
         #: The task's generator, if the task yields. A suspended generator is not on the stack, but has not ended.
         self.generator: ref[GeneratorType[Any, Any, Any]] | None = None
+
+    def has_its_title(self) -> bool:
+        """Return whether the process still has the title of this task."""
+        return process_title() == self.process_title != ""
 
 
 class WorkerTasks:
     """Tracks the one task that this worker runs at a time. It implements ``client.calls.RayTasks``.
 
     A worker's main thread is in Ray's ``main_loop``. It runs a task while there is a Python frame above that loop: the
-    task's function. (A function compiled to C seems to have ended while it runs no Python.)
+    task's function. A function that is compiled to C has no frame, so a task also runs while the process has its title.
     """
 
     def __init__(self) -> None:
@@ -632,6 +649,8 @@ class WorkerTasks:
         if attempt.generator is not None:
             generator = attempt.generator()
             return generator is not None and generator.gi_frame is not None
+        if attempt.has_its_title():
+            return True
         in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
         if not in_loop or bottom is None:
             return not in_loop
@@ -657,7 +676,7 @@ class WorkerTasks:
         code = None if bottom is None else bottom.f_code
         with self._lock:
             attempt = self._attempt
-            if attempt is not None and attempt.key is None and attempt.code is code:
+            if attempt is not None and attempt.key is None and (attempt.code is code or attempt.has_its_title()):
                 attempt.key = key  # Another thread of this task has created the attempt, without a key.
             elif attempt is None or attempt.key != key:
                 attempt = self._attempt = _Attempt(f"{key[0]}.{key[1]}", key, code)
@@ -666,6 +685,8 @@ class WorkerTasks:
             return attempt.name
 
     def _of_new_thread(self) -> str:
+        if (attempt := self._attempt) is not None and attempt.generator is None and attempt.has_its_title():
+            return attempt.name
         in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
         if not in_loop or bottom is None or _is_rays_own(bottom):
             return ""  # No task runs: the thread works for the process.

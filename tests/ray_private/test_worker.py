@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -44,6 +45,18 @@ def test_on_end_reports_either_the_drop_or_the_end_of_a_ref(monkeypatch: pytest.
     late.complete(True)
     late.drop(b"")
     assert told == ["dropped", None]
+
+
+def test_a_task_without_a_python_frame_runs_while_the_process_has_its_title(monkeypatch: pytest.MonkeyPatch) -> None:
+    title, tasks = "ray::compiled", worker.WorkerTasks()
+    monkeypatch.setattr(worker, "find", lambda _, name: lambda: title if name == "getproctitle" else 0)
+    monkeypatch.setattr(worker, "bottom_of_task", lambda _: (True, None))
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_actor_id=lambda: None, get_task_id=str))
+    name = tasks.of_caller()
+    with ThreadPoolExecutor() as threads:
+        assert (tasks.is_running(name), threads.submit(tasks.of_caller).result(20)) == (True, name)
+    for title in ("ray::IDLE", "ray::another"):
+        assert not tasks.is_running(name), title
 
 
 def test_on_end_reports_the_error_that_ray_get_would_raise(monkeypatch: pytest.MonkeyPatch) -> None:
