@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.client import calls
+from concoord_ray.client.block_context import current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, sent_arguments
@@ -294,7 +295,8 @@ class Method(Generic[P, R]):
         if used:
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
-        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed)
+        block = current_block(client, self._handle.concoord_info(), owner)
+        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block)
 
 
 class _GivingBack(Method[P, R]):

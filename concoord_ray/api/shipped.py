@@ -93,12 +93,12 @@ class MultiLock(ContextManager):
 
     @property
     def release(self) -> _Given[None]:
-        """Like ``Lock.release``, with ``token``. If any lock is not held, release the rest and raise RuntimeError."""
+        """Like ``Lock.release``, with ``token`` or ``name``. If a lock is not held, release the rest and raise."""
         return _Given(self._first.release_all, self._others)
 
     @property
     def extend(self) -> _Given[bool]:
-        """Like ``Lock.extend``, with ``seconds`` and ``token``. If any lock is lost, none is extended."""
+        """Like ``Lock.extend``, with ``seconds``, and ``token`` or ``name``. If any lock is lost, none is extended."""
         return _Given(self._first.extend_all, self._others)
 
     @property
@@ -113,7 +113,8 @@ class MultiLock(ContextManager):
     @override
     def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
         first: Handle[Any] = self._first
-        return first.concoord_taking_by(calls, kwargs)._replace(args=(self._others,), release_each=self._release_each)
+        taking = first.concoord_taking_by(calls, kwargs)._replace(args=(self._others,), release_each=self._release_each)
+        return taking._replace(objects=[each.concoord_info() for each in (first, *self._others)])
 
     def _release_each(self, token: int) -> None:
         """Start to release each lock that still has this token. The others refuse, and nobody needs to know."""

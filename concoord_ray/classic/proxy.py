@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
+from concoord_ray.client.block_context import current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager
 from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
@@ -214,7 +215,8 @@ class _ProxiedObject(NamedTuple):
         """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
-        return Call(self.info.object_id, method, owner, self.arguments(method, args, kwargs))
+        block = current_block(client, self.info, owner)
+        return Call(self.info.object_id, method, owner, self.arguments(method, args, kwargs), block=block)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""

@@ -5,7 +5,8 @@
 - ``client``: the thread that runs ``tracker``, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
-- ``blocks``: ``with`` statements. ``watch``: the iterator over an object's changes.
+- ``blocks``: ``with`` statements. ``block_context``: the blocks that a task or thread belongs to.
+- ``watch``: the iterator over an object's changes.
 - ``listings``: reads the lists of objects and holders, page by page.
 - ``call_sites``: finds the line of the user's code that makes a call.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.

@@ -23,12 +23,14 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from msgspec.structs import replace
 from typing_extensions import override
 
+from concoord_ray.client.block_context import BlockContext
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
@@ -66,6 +68,8 @@ class Taking(NamedTuple):
     client: Client
     make: MakeCall
     calls: BlockCalls
+    #: The objects that the block holds.
+    objects: Sequence[ObjectInfo]
     #: Arguments of both calls.
     args: tuple[Any, ...]
     #: The block's own arguments. ``timeout`` is among them only if it sets a limit.
@@ -76,17 +80,20 @@ class Taking(NamedTuple):
     #: as a whole if one of them was deleted.
     release_each: Callable[[Any], None] | None = None
 
-    def acquire(self) -> PendingCall:
-        """Return the call that acquires."""
+    def acquire(self) -> tuple[PendingCall, BlockContext]:
+        """Return the call that acquires for a new block, and that block."""
         wait_s = seconds_of(self.kwargs["timeout"]) if "timeout" in self.kwargs else None
         command = self.make(self.calls.enter, self.args, dict(self.kwargs))
-        return PendingCall(command, False, PARKS, wait_s if self.is_guarded else None, wait_s)
+        is_exact = self.calls.grant == "token" or self.kwargs.get("ttl") is not None
+        context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact)
+        command = replace(command, block=context.id)
+        return PendingCall(command, False, PARKS, wait_s if self.is_guarded else None, wait_s), context
 
     def is_grant(self, result: Any) -> bool:
         """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
         return result is not False and not (self.calls.grant and result == 0)
 
-    def release(self, grant: Any, error: BaseException | None) -> Call:
+    def release(self, context: BlockContext, grant: Any, error: BaseException | None) -> Call:
         """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
         calls = self.calls
         named = {name: self.kwargs[name] for name in calls.shared if name in self.kwargs}
@@ -94,7 +101,7 @@ class Taking(NamedTuple):
             named[calls.grant] = receipt_of(grant)
         if calls.reports_errors and error is not None:
             named.update(error=summary_of(error)[:REASON_CHARACTERS], is_interrupted=not isinstance(error, Exception))
-        return self.make(calls.leave, self.args, named)
+        return replace(self.make(calls.leave, self.args, named), block=context.id)
 
     def may_have_expired(self) -> bool:
         """Return whether the grant may have ended by now: it has a time limit, or the lease was not renewed."""
@@ -103,13 +110,31 @@ class Taking(NamedTuple):
 
 
 class _BlockState:
-    """The acquire call and the release call of one ``with`` statement, or of one explicit call of ``__enter__``."""
+    """The acquire call and the release call of one ``with`` statement, or of one explicit call of ``__enter__``.
+
+    The statement ``with lock:`` takes these steps. ``async with`` and ``ExitStack`` take the same::
+
+        the interpreter            this record                       who can find it
+        1. looks up ``__exit__``   new; no ``taking``                the exit function, which ``_last`` points to
+        2. calls ``__enter__``     acquiring: has ``acquire``        the exit function, and its finalizer
+        3. runs the body           entered: has ``release``          the same
+        4. calls ``__exit__``      left: no ``taking``               the finalizer
+        5. frees the function      ``abandon``: does what is left    nobody
+
+    An interrupt can skip from step 2 or 3 to step 5, which then cancels or releases.
+
+    Step 2 must find the record of step 1, though Python passes nothing from one to the other. But it does nothing else
+    between them either. So ``_entering`` takes the thread's last lookup, if the same frame made it for the same object.
+    If not, ``__enter__`` was called by hand: it gets a new record, without a finalizer, which waits in
+    ``ContextManager._blocks``. A call of ``__exit__`` by hand brings a record that is still new, and takes that one.
+    """
 
     #: The block's calls, while the block is entered. It is None before and after.
     taking: Taking | None = None
     #: Whether a finalizer watches the block's exit function. That is so for a ``with`` statement.
     is_watched = False
     acquire: PendingCall
+    context: BlockContext
     #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
     #: so it is executed once even if both start it.
     release: PendingCall | None = None
@@ -124,6 +149,7 @@ class _BlockState:
 
         This has no effect if the release has started already, or if the acquire has raised an error.
         """
+        self.context.leave()
         if not self.acquire.has_raised:
             client.tracker.cancel(self.release or self.acquire)
         self.acquire.is_taken = True
@@ -254,7 +280,7 @@ class ContextManager:
             block.is_watched = True
         else:
             block = _BlockState()
-        block.taking, block.acquire = taking, taking.acquire()
+        block.taking, (block.acquire, block.context) = taking, taking.acquire()
         if block.is_watched:
             taking.client.finalize(leave, partial(block.abandon, taking.client))
         return block
@@ -277,13 +303,14 @@ class ContextManager:
             block.acquire.has_raised = True
             within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
-        release = PendingCall(taking.release(grant, _INTERRUPTED), False, GIVES_BACK)
+        release = PendingCall(taking.release(block.context, grant, _INTERRUPTED), False, GIVES_BACK)
         release.session = ending.session  # In a later session it could release another caller's grant.
         if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
             release.end(NO_RESULT)
             block.acquire.has_raised = True
         block.release, block.grant, block.release_each = release, grant, taking.release_each
         block.acquire.is_taken = True
+        block.context.enter()
         if not block.is_watched:
             self._blocks.setdefault(current_owner(), []).append(block)
         return grant
@@ -297,9 +324,9 @@ class ContextManager:
         if block.taking is None:
             owner = current_owner()
             if owner not in self._blocks:  # A lock may be released by another thread.
-                if not self._blocks:
-                    raise RuntimeError(f"{self!r} was exited, but was not entered")
-                owner = next(reversed(self._blocks))
+                if len(self._blocks) != 1:
+                    raise RuntimeError(f"{self!r} was exited, but was not entered by this caller or by just one other")
+                (owner,) = self._blocks
             block = self._blocks[owner].pop()
             if not self._blocks[owner]:
                 del self._blocks[owner]
@@ -314,7 +341,8 @@ class ContextManager:
             block.acquire.has_raised = True  # The grant is back already. A release would add a permit.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
-            release.command = taking.release(block.grant, error)
+            release.command = taking.release(block.context, block.grant, error)
+        block.context.leave()
         if client.is_gone:  # So are all its grants.
             block.release_each = None
         block.is_in_doubt = taking.may_have_expired()
@@ -384,7 +412,7 @@ class ObjectManager(ContextManager):
     @override
     def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
         is_guarded = bool(kwargs and self.concoord_info().methods.get(calls.enter, 0) & _GUARDED)
-        return Taking(*self.concoord_caller(), calls, (), kwargs, is_guarded)
+        return Taking(*self.concoord_caller(), calls, (self.concoord_info(),), (), kwargs, is_guarded)
 
     def concoord_in_caller(self, name: str) -> Any:
         """Return a method that runs in this process, as the object's class has declared it."""

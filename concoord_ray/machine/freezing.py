@@ -161,7 +161,7 @@ def _release(calls: Calls, group: Group, release: KeptRelease) -> None:
     grant. Such a release is executed only if the caller's scope holds a primitive of the group.
     """
     state, call = calls.state, release.call
-    context = CallContext(calls, release.session, release.seq, call.owner, call.object_id)
+    context = CallContext(calls, release.session, release.seq, call.owner, call.object_id, call)
     session = state.sessions.get(release.session)
     held = () if session is None else session.holdings.get(context.owner.scope, ())
     if (release.is_in_incident and not any(map(group.has, held))) or not _uses_key(calls, call):

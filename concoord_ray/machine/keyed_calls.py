@@ -158,7 +158,7 @@ class KeyedCalls:
         Return None if the call waits.
         """
         calls = self._calls
-        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command.site)
+        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
         held_before = set(session.holdings.get(context.owner.scope, ()))
         result = calls.state.objects.call(context, command)
         if may_wait and result is PARKED and seq in session.parked:

@@ -382,7 +382,7 @@ class StateMachine:
             return self._keyed_calls.read(session, seq, command)  # It came through the log to create or keep an object.
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
-        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command.site)
+        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
         return self._finish(session, seq, command.object_id, command.method, calls.state.objects.call(context, command))
 
     def _run_ready(self, object_id: int | None) -> None:
@@ -410,7 +410,7 @@ class StateMachine:
     def _wake(self, waiter: Waiter) -> CallContext:
         calls = self.calls
         calls.unpark(calls.state.sessions[waiter.session], waiter.seq)
-        return CallContext(calls, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id, waiter.owner.site)
+        return CallContext(calls, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id, waiter.owner)
 
     def _finish(self, session: Session, seq: int, object_id: int, method: str, result: Any) -> Answer | None:
         """Return the answer to a call whose method has run, or None if the call is parked or answered already."""

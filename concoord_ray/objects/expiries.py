@@ -1,24 +1,25 @@
-"""The ``ttl`` of locks and permits: the alarms that end grants, and the records of the grants that have expired.
+"""The ``ttl`` of locks and permits, the records of expired grants, and which grant a call means.
 
 A grant that ``force_release`` has taken from its holder counts as expired too.
 
 Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
 holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
 
-A release without a token does not say which grant it is for. The release is matched to the releasing caller's newest
-grant, as in nested ``with`` blocks. If that caller has no grant, the release is matched to the newest grant of the
-caller's process or Ray task. A release is *late* if the matched grant has expired.
+``extend``, ``lost`` and ``release`` follow one rule, that of ``meant``. They choose among the grants that are not
+released yet, expired or not. A call is *late* if the newest grant that it means has expired.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import extension_s
+from concoord_ray.protocol.commands import SECOND_EDITION
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
@@ -28,16 +29,12 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 _MOST_EXPIRED = 10_000
 
 TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
+_NO_GRANT = "the grant that it means was released, or its holder's block, session or Ray task has ended"
 
 
 def too_late(action: str, why: str) -> GrantLost:
     """Return the error for an ``action``, such as "release", by a caller whose grant has ended."""
     return GrantLost(f"This {action} is too late, and another caller may have had the grant since: {why}.")
-
-
-def no_ttl() -> RuntimeError:
-    """Return the error for the extension of a grant that never expires."""
-    return RuntimeError("cannot extend a grant without a ttl: it lasts until it is released. Acquire it with ttl=")
 
 
 @stored("Claim", version=2)
@@ -49,8 +46,12 @@ class UnreleasedGrant(NamedTuple):
     number: int
     #: The number of permits, or how many times the lock was acquired.
     amount: int = 1
-    #: Why the grant has ended, if it has.
+    #: Why the grant has ended. A primitive leaves it empty when it lists its live grants.
     why: str = TTL_OVER
+
+
+#: Returns live grants, among them all those of one caller; or of all callers, if it is given None.
+LiveGrants = Callable[[Owner | None], Iterable[UnreleasedGrant]]
 
 
 class Expiring(Protocol):
@@ -100,12 +101,13 @@ class Expiries(Primitive):
             del self._running[alarm]
             alarm.deadline_ns = None
 
-    def extend(self, numbers: Iterable[int], seconds: float) -> None:
-        """Let those of these grants that have a ``ttl`` expire ``seconds`` from now."""
+    def extend(self, numbers: Iterable[int], seconds: float) -> bool:
+        """Let those of these grants that have a ``ttl`` expire ``seconds`` from now, and return True."""
         current().effects.changing()
         for grant in [self._running[self._alarms[each]] for each in numbers if each in self._alarms]:
             self.stop(grant.number)
             self.start(grant.owner, grant.number, seconds)
+        return True
 
     def first_due(self, numbers: Iterable[int]) -> int | None:
         """Return the number of the grant among ``numbers`` that expires first, or None if none has a ``ttl``."""
@@ -117,28 +119,19 @@ class Expiries(Primitive):
         """Return the grant with this number if it has expired, and is still remembered."""
         return next((grants[number] for grants in self._expired.values() if number in grants), None)
 
-    def late(self, owner: Owner, live: Iterable[UnreleasedGrant], amount: int = 1) -> list[UnreleasedGrant]:
-        """Match a release of ``amount`` by ``owner`` to grants, and return the matched grants that have expired.
+    def of_scope(self, scope: Scope | None) -> list[UnreleasedGrant]:
+        """Return the remembered expired grants of a scope, or of all scopes, the oldest first."""
+        scopes = self._expired if scope is None else (scope,)
+        return [grant for each in scopes for grant in self._expired.get(each, {}).values()]
 
-        The ``amount`` of each returned grant is the part of the release that was matched to it. Nothing is changed.
-        ``live`` are grants that have not expired, and must include all such grants of the caller's scope.
-        """
-        expired = self._expired.get(owner.scope)
-        if expired is None:
-            return []
-        grants = [*expired.values(), *(each for each in live if each.owner.scope == owner.scope)]
-        late = []
-        for grant in sorted(grants, key=lambda each: (each.owner != owner, -each.number)):
-            if amount <= 0:
-                break
-            if grant.number in expired:
-                late.append(grant._replace(amount=min(amount, grant.amount)))
+    def take_late(self, grants: Iterable[UnreleasedGrant], amount: int) -> int:
+        """Match a release of ``amount`` to grants in order. Forget the part that has expired, and return its amount."""
+        late = 0
+        for grant in grants:
+            if amount > 0 and grant.why:
+                late += self.forget(grant.number, amount)
             amount -= grant.amount
         return late
-
-    def take_late(self, owner: Owner, live: Iterable[UnreleasedGrant], amount: int = 1) -> int:
-        """Forget the grants that ``late`` returns for these arguments, and return their total amount."""
-        return sum(self.forget(grant.number, grant.amount) for grant in self.late(owner, live, amount))
 
     def forget(self, number: int, amount: int | None = None) -> int:
         """Forget the expired grant ``number``: all of it by default, or only ``amount`` of it.
@@ -179,19 +172,80 @@ class Expiries(Primitive):
         self._expired.pop(scope, None)
 
 
-def extend_callers(expiries: Expiries | None, live: Iterable[UnreleasedGrant], seconds: float) -> bool:
-    """Extend the caller's grants among ``live``, or those of its scope if it has none, and return True.
+def meant(
+    expiries: Expiries | None, live: LiveGrants, name: str | None, *, is_release: bool = False
+) -> list[UnreleasedGrant]:
+    """Return the grants that the current call means, the newest first. The first of these rules that applies decides:
 
-    Raises GrantLost if the caller's newest grant has expired or there is none, and RuntimeError if none has a ``ttl``.
+    1. With a ``name``, it is the grant that was acquired with that name, in any process.
+    2. In a block, they are those that the caller has acquired in it; or else the block's own, while the block is open.
+    3. They are the caller's own.
+    4. Outside of blocks, it is the only grant of the caller's process or Ray task.
+
+    Raises RuntimeError instead of choosing among several grants by rule 1 or 4. A release that means no grant is a
+    signal, as in ``threading``, unless it has a name or its block is exact: then this raises GrantLost.
     """
-    owner, seconds = current().owner, extension_s(seconds)
-    grants = [each for each in live if each.owner.scope == owner.scope]
-    if expiries is not None and expiries.late(owner, grants):
-        raise too_late("extension", TTL_OVER)
-    if not grants:
-        raise too_late("extension", "the caller's process or Ray task holds nothing here")
-    numbers = [each.number for each in grants if each.owner == owner] or [each.number for each in grants]
+    caller, block = current().owner, current().owner.block
+
+    def of(owner: Owner | None, scope: Scope | None = caller.scope) -> list[UnreleasedGrant]:
+        grants = (*live(owner), *(() if expiries is None else expiries.of_scope(scope)))
+        found = (each for each in grants if owner in (None, each.owner) and scope in (None, each.owner.scope))
+        return sorted(found, key=lambda each: (each.owner != caller, -each.number))
+
+    if current().effects.edition <= SECOND_EDITION:  # It had no names or blocks, and guessed.
+        if name is not None:
+            raise TypeError("got an unexpected keyword argument 'name'")
+        return of(None) if is_release else of(caller) or of(None)
+    if name is not None:
+        grants = _only([each for each in of(None, None) if each.owner.label == name], f"with the name {name!r}")
+    elif block is not None:
+        holder, own = Owner(caller.session, block.holder), of(caller)
+        # A re-entrant lock has one grant, from the outermost block.
+        held = [each for each in of(holder, holder.scope) if block.is_open and _block_of(each) <= block.number]
+        innermost = max(map(_block_of, held), default=0)
+        grants = [each for each in own if _block_of(each) == block.number]
+        grants = grants or [each for each in held if _block_of(each) == innermost] or own
+    else:
+        return of(caller) or _of_others(expiries, of(None), is_release=is_release)
+    if is_release and not grants and (name is not None or (block is not None and block.is_exact)):
+        raise too_late("release", _NO_GRANT)
+    return grants
+
+
+def _block_of(grant: UnreleasedGrant) -> int:
+    return 0 if grant.owner.block is None else grant.owner.block.number
+
+
+def _of_others(expiries: Expiries | None, grants: list[UnreleasedGrant], *, is_release: bool) -> list[UnreleasedGrant]:
+    """Apply rule 4 to the grants of the caller's scope. To a release, permits without a ``ttl`` are all the same."""
+    if is_release and not any(each.why or (expiries and expiries.first_due([each.number])) for each in grants):
+        return []
+    if not is_release and any(each.owner.block and each.owner.block.is_private for each in grants):
+        raise _unknown("the grants of this process include one in a block of another task or thread")
+    return _only(grants, "in this process or Ray task")
+
+
+def _only(grants: list[UnreleasedGrant], where: str) -> list[UnreleasedGrant]:
+    if len(grants) > 1:
+        raise _unknown(f"there are {len(grants)} unreleased grants {where}")
+    return grants
+
+
+def _unknown(why: str) -> RuntimeError:
+    return RuntimeError(
+        f"It is not known which grant this call means, so nothing was done: {why}. Make the call in the grant's with "
+        f"block, or in a task or thread started there. Or acquire with a name= of its own, and pass that name= here."
+    )
+
+
+def extension(expiries: Expiries | None, grants: list[UnreleasedGrant], seconds: float) -> Callable[[], bool]:
+    """Return a function that lets the ``ttl`` of the live ones among ``grants`` end in ``seconds``, and returns True.
+
+    Raises GrantLost if the first grant has expired or there is none, and RuntimeError if none has a ``ttl``.
+    """
+    seconds, numbers = extension_s(seconds), sorted(each.number for each in grants)
+    if not grants or grants[0].why:
+        raise too_late("extension", grants[0].why if grants else _NO_GRANT)
     if expiries is None or expiries.first_due(numbers) is None:
-        raise no_ttl()
-    expiries.extend(numbers, seconds)
-    return True
+        raise RuntimeError("cannot extend a grant without a ttl: it lasts until it is released. Acquire it with ttl=")
+    return partial(expiries.extend, numbers, seconds)

@@ -32,11 +32,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
+from msgspec import structs
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost, not_held
 from concoord_ray.objects.arguments import (
-    extension_s,
     lock_timeout_s,
     time_limit_s,
     wait_timeout_s,
@@ -48,8 +48,8 @@ from concoord_ray.objects.bases import (
     ShippedPrimitive,
     ignoring_command,
 )
-from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, no_ttl, too_late
-from concoord_ray.protocol.commands import FIRST_EDITION, WaitLoop
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.protocol.commands import FIRST_EDITION, SECOND_EDITION, WaitLoop
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
@@ -195,23 +195,25 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     @gives_back
-    def release(self, token: int | None = None) -> None:
+    def release(self, token: int | None = None, *, name: str | None = None) -> None:
         """Release the lock.
 
-        Raises GrantLost, and releases nothing, if the caller's grant was taken away, or if ``token`` is not the token
-        of the current grant. Otherwise raises RuntimeError if the lock is not held.
+        Raises GrantLost, and releases nothing, if the grant that the call means (see ``extend``) is over. A caller that
+        means no grant releases whichever is current, and gets RuntimeError if the lock is not held.
         """
-        self._leave(token)
+        self._leave(token, name)
         self._admit()
 
     @method
-    def extend(self, seconds: float, token: int | None = None) -> bool:
+    def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
         """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
 
-        The grant is the one with this ``token``, and by default the one that the caller's process holds. Raises
-        GrantLost if that grant is over, and RuntimeError if it has no ``ttl``. A retry is safe.
+        The grant is the one with this ``token``, or the one that was acquired with this ``name``. By default it is that
+        of the ``with`` block which the caller is in or was started in, or else the caller's own, or else the only one
+        of its process. Raises GrantLost if that grant is over, and RuntimeError if it has no ``ttl`` or if it is not
+        known which grant is meant. A retry is safe.
         """
-        return DMultiLock([self]).extend(seconds, token)
+        return DMultiLock([self]).extend(seconds, token, name=name)
 
     @method
     @readonly
@@ -221,20 +223,18 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     @awaits_loss
-    def lost(self, token: int | None = None) -> bool:
-        """Wait until the grant with this ``token`` ends. The default is the grant that the caller's process holds now.
+    def lost(self, token: int | None = None, *, name: str | None = None) -> bool:
+        """Wait until a grant ends. ``extend`` says which grant that is.
 
         Return True if the lock was taken away (by its ``ttl``, the expiry of the holder's session, the end of its Ray
         task, or ``force_release``), or if this process cannot renew its lease. Return False if the lock was released
         normally. Raises RuntimeError if there is no such grant. If the grant was taken away already, return True
         at once, but only until the former holder calls ``release`` or ends: then the lock forgets that grant.
         """
-        if self._lost_grant(token) is not None:
-            return True
-        mine = self._holder is not None and self._holder.session == current().session
-        if self._holder is None or not (mine if token is None else self._is_current(token)):
+        grants = self._meant(token, name)
+        if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")
-        return cast("bool", self._watchers.park(self))
+        return bool(grants[0].why) or cast("bool", self._watchers.park(self))
 
     @method
     def force_release(self) -> bool:
@@ -282,39 +282,28 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @method
     @gives_back
-    def release_all(self, others: Iterable[Any], token: int | None = None) -> None:
+    def release_all(self, others: Iterable[Any], token: int | None = None, *, name: str | None = None) -> None:
         """Release this lock and the locks in ``others``.
 
         If some of the locks are no longer held, release the rest and then raise as ``release`` does.
         """
-        DMultiLock([self, *others]).release(token=token)
+        DMultiLock([self, *others]).release(token=token, name=name)
 
     @method
-    def extend_all(self, others: Iterable[Any], seconds: float, token: int | None = None) -> bool:
+    def extend_all(
+        self, others: Iterable[Any], seconds: float, token: int | None = None, *, name: str | None = None
+    ) -> bool:
         """Extend the ``ttl`` of this lock and of the locks in ``others``: either all of them or none."""
-        return DMultiLock([self, *others]).extend(seconds, token)
+        return DMultiLock([self, *others]).extend(seconds, token, name=name)
 
     # Steps that ``DMultiLock`` applies to each of its locks.
 
-    def _leave(self, token: int | None) -> None:
+    def _leave(self, token: int | None, name: str | None) -> None:
         """Release the lock without granting it to the next call yet."""
-        if self._expiries is not None:
-            self._refuse_if_late(self._expiries, token)
-        self._check_token(token)
+        self._refuse_if_late(token, name)
         if self._holder is None:
             raise not_held("release unlocked lock")
         self._end_grant(taken=False)
-
-    def _running_ttl(self, token: int | None) -> Expiries:
-        """Return the record of the grant's ``ttl``, for an extension. Raises the errors of ``extend``."""
-        if (lost := self._lost_grant(token)) is not None:
-            raise too_late("extension", lost.why)
-        holder = self._holder
-        if holder is None or not (holder.session == current().session if token is None else self._is_current(token)):
-            raise too_late("extension", _RELEASED)
-        if self._expiries is None or self._ttl_s is None:
-            raise no_ttl()
-        return self._expiries
 
     def _undo(self, grant: _LockGrant) -> None:
         """Undo the grant of a cancelled call without granting the lock to the next call yet."""
@@ -493,22 +482,29 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Return the token that the holder got from ``acquire``."""
         return self._token if self._known_token is None else self._known_token
 
-    def _live_grants(self) -> Iterable[UnreleasedGrant]:
-        return () if self._holder is None else (UnreleasedGrant(self._holder, self._holders_token(), self._depth),)
+    def _live_grants(self, _: Owner | None = None) -> list[UnreleasedGrant]:
+        return [] if self._holder is None else [UnreleasedGrant(self._holder, self._holders_token(), self._depth, "")]
 
-    def _lost_grant(self, token: int | None) -> UnreleasedGrant | None:
-        """Return the grant with this token, or by default the caller's newest grant, if that was taken away."""
-        if self._expiries is None:
-            return None
-        if token is not None:
-            return self._expiries.expired(token)
-        return next(iter(self._expiries.late(current().owner, self._live_grants())), None)
+    def _meant(self, token: int | None, name: str | None, *, is_release: bool = False) -> list[UnreleasedGrant]:
+        """Return the grants that the current call means, the newest first. Only the first can be the live one."""
+        if token is None:
+            call, grants = current(), meant(self._expiries, self._live_grants, name, is_release=is_release)
+            if not grants and call.effects.edition <= SECOND_EDITION:  # It also looked at other Ray tasks' grants.
+                return [each for each in self._live_grants() if each.owner.session == call.session]
+            return grants
+        if name is not None:
+            raise TypeError("give either the grant's token or its name, not both")
+        if self._expiries is not None and (lost := self._expiries.expired(token)) is not None:
+            return [lost]
+        return self._live_grants() if token in (self._token, self._known_token) else []
 
-    def _refuse_if_late(self, expiries: Expiries, token: int | None) -> None:
-        """Raise GrantLost if a release is for a grant that was taken away."""
-        if (lost := self._lost_grant(token)) is not None:
-            expiries.forget(lost.number, 1)
-            raise too_late("release", lost.why)
+    def _refuse_if_late(self, token: int | None = None, name: str | None = None) -> None:
+        """Raise GrantLost if a release is for a grant that is over."""
+        grants = self._meant(token, name, is_release=True)
+        if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
+            raise too_late("release", grants[0].why)
+        if token is not None and not grants:
+            raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 
     def _end_grant(self, *, taken: bool) -> None:
         effects = current().effects
@@ -536,13 +532,6 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     def _admit_others_of(self, waiter: Waiter) -> None:
         """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's caller."""
-
-    def _is_current(self, token: int) -> bool:
-        return token in (self._token, self._known_token)
-
-    def _check_token(self, token: int | None) -> None:
-        if token is not None and (self._holder is None or not self._is_current(token)):
-            raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         if self._lingering is not None and self._may_take_over(current().owner, request):
@@ -589,11 +578,9 @@ class RLock(Lock):
         self._acquires_no_more(waiter)
 
     @override
-    def _leave(self, token: int | None) -> None:
+    def _leave(self, token: int | None, name: str | None) -> None:
         """Undo one ``acquire``. Raises RuntimeError if the caller does not own the lock."""
-        if self._expiries is not None:
-            self._refuse_if_late(self._expiries, token)
-        self._check_token(token)
+        self._refuse_if_late(token, name)
         call = current()
         if not self._is_owned_by(call.owner):
             raise not_held("cannot release un-acquired lock")
@@ -670,7 +657,7 @@ class DMultiLock(Primitive):
         return self._acquire(lock_timeout_s(blocking, timeout), request)
 
     @ignoring_command
-    def release(self, token: int | None = None) -> None:
+    def release(self, token: int | None = None, *, name: str | None = None) -> None:
         """Release all locks, like their own ``release``.
 
         If some of the locks are no longer held, because they were taken away or released, this releases the rest and
@@ -679,7 +666,7 @@ class DMultiLock(Primitive):
         refused = []
         for lock in self._locks:
             try:
-                lock._leave(token)
+                lock._leave(token, name)
             except RuntimeError as error:
                 refused.append(error)
         self._admit()
@@ -688,12 +675,10 @@ class DMultiLock(Primitive):
             raise GrantLost(text) if any(isinstance(each, GrantLost) for each in refused) else not_held(text)
 
     @ignoring_command
-    def extend(self, seconds: float, token: int | None = None) -> bool:
+    def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
         """Extend the ``ttl`` of all locks, like their own ``extend``. If that raises for any lock, extend none."""
-        seconds = extension_s(seconds)
-        for lock, expiries in [(lock, lock._running_ttl(token)) for lock in self._locks]:
-            expiries.extend([lock._holders_token()], seconds)
-        return True
+        extensions = [extension(lock._expiries, lock._meant(token, name), seconds) for lock in self._locks]
+        return all(extend() for extend in extensions)
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
@@ -778,8 +763,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @gives_back
     def release(self) -> None:
         """Release the condition's lock. Raises RuntimeError if the caller does not own it."""
-        if (expiries := self._lock._expiries) is not None and not self._lock._is_owned_by(current().owner):
-            self._lock._refuse_if_late(expiries, None)
+        if not self._lock._is_owned_by(current().owner):
+            self._lock._refuse_if_late()
         # Without this check, the end of a ``with`` block around a cancelled wait could release another holder's Lock.
         self._check_owned(current(), "release")
         self._lock.release()
@@ -800,12 +785,15 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         """
         call = current()
         self._check_owned(call, "wait on")
-        call.name_caller(cast("Owner", self._lock._holder).label)  # Reuse the ``name`` given to ``acquire``.
+        holder = cast("Owner", self._lock._holder)
+        call.name_caller(holder.label)  # Reuse the ``name`` given to ``acquire``.
         timeout_s = wait_timeout_s(timeout)
         if timeout_s == 0:
             timeout_s = 1e-9  # Others may take the lock first, as in ``threading``.
         parked = self._queue.park(self, timeout_s=timeout_s)
-        next(reversed(self._queue)).note = self._lock._give_up()
+        waiter = next(reversed(self._queue))
+        waiter.owner = structs.replace(call.owner, block=holder.block)  # The grant stays that block's.
+        waiter.note = self._lock._give_up()
         return cast("bool", parked)
 
     @method
@@ -880,8 +868,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     def _check_owned(self, call: CallContext, what: str) -> None:
         if not self._lock._is_owned_by(call.owner):
-            lost = self._lock._lost_grant(None)
-            raise not_held(f"cannot {what} un-acquired lock") if lost is None else too_late("call", lost.why)
+            why = next((each.why for each in self._lock._meant(None, None, is_release=True)), "")
+            raise too_late("call", why) if why else not_held(f"cannot {what} un-acquired lock")
 
     def _notify_first(self) -> None:
         waiter = self._queue.pop()

@@ -22,7 +22,8 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import (
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extend_callers, too_late
+from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.protocol.commands import SECOND_EDITION
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
@@ -79,7 +80,7 @@ class RWLock(ShippedPrimitive):
         self._queue = WaitQueue()
         #: The callers in the queue, and the mode that each waits for.
         self._waiting: dict[Owner, _RWMode] = {}
-        #: Calls of ``lost``.
+        #: Calls of ``lost``, each with the holder that it watches; or with None, if that is its own caller.
         self._watchers = WaitQueue()
         self._expiries: Expiries | None = None
         self._grants = 0
@@ -138,27 +139,19 @@ class RWLock(ShippedPrimitive):
         raise OnlyByHandle
 
     @method
-    def extend(self, seconds: float) -> bool:
-        """Let the ``ttl`` of the caller's grant end ``seconds`` from now, and return True, as ``Lock.extend`` does.
-
-        If the calling thread or task has no grant, this applies to the grants of its process or Ray task.
-        """
-        grants = (UnreleasedGrant(owner, hold.number) for owner, hold in self._holds.items())
-        return extend_callers(self._expiries, grants, seconds)
+    def extend(self, seconds: float, *, name: str | None = None) -> bool:
+        """Let the ``ttl`` of a grant end ``seconds`` from now, and return True, as ``Lock.extend`` does."""
+        return extension(self._expiries, meant(self._expiries, self._live_grants, name), seconds)()
 
     @method
     @awaits_loss
-    def lost(self) -> bool:
-        """Wait until the grant of the calling thread or task ends, and return whether it was taken away.
-
-        The results and errors are those of ``Lock.lost``.
-        """
-        owner = current().owner
-        if owner in self._holds:
-            return cast("bool", self._watchers.park(self))
-        if not self._expired_of(owner):
-            raise RuntimeError("cannot await the loss of a lock that the calling thread or task does not hold")
-        return True
+    def lost(self, *, name: str | None = None) -> bool:
+        """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
+        call, grants = current(), meant(self._expiries, self._live_grants, name)
+        other = None if not grants or grants[0].owner == call.owner else grants[0].owner
+        if not grants or (other is not None and call.effects.edition <= SECOND_EDITION):
+            raise RuntimeError("cannot await the loss of a lock that is not held")
+        return bool(grants[0].why) or cast("bool", self._watchers.park(self, note=other))
 
     @method
     @readonly
@@ -238,8 +231,12 @@ class RWLock(ShippedPrimitive):
 
     def _expired_of(self, owner: Owner) -> int:
         """Return the number of the caller's newest grant that has expired and was not released, or 0."""
-        late = () if self._expiries is None else self._expiries.late(owner, ())
-        return next((grant.number for grant in late if grant.owner == owner), 0)
+        late = () if self._expiries is None else self._expiries.of_scope(owner.scope)
+        return max((grant.number for grant in late if grant.owner == owner), default=0)
+
+    def _live_grants(self, owner: Owner | None) -> Iterable[UnreleasedGrant]:
+        holds = self._holds.items() if owner is None or owner in self._holds else ()
+        return (UnreleasedGrant(holder, hold.number, 1, "") for holder, hold in holds)
 
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         call = current()
@@ -309,7 +306,8 @@ class RWLock(ShippedPrimitive):
             self._tell_watchers(lambda each: each == owner, taken=taken)
 
     def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
-        for watcher in [each for each in self._watchers if is_over(each.owner) and current().effects.waits(each)]:
+        waits = current().effects.waits
+        for watcher in [each for each in self._watchers if is_over(each.note or each.owner) and waits(each)]:
             self._watchers.remove(watcher)
             self._watchers.wake(watcher, taken)
 

@@ -5,10 +5,11 @@ a grant, a release, a cancelled grant, the end of a holder or of a ``ttl``, and 
 
 **Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
 back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
-process ends. A release is matched to the oldest grant of the releasing caller. If the caller has none, it is matched to
-the oldest grant of the caller's process or Ray task. Failing that, and if anyone may release, it is matched to the
-oldest grant of all. A release that matches no grant adds a permit. Wherever grants have a ``ttl``, the one that expires
-first is matched instead of the oldest. So a holder never loses a permit earlier than its own ``ttl`` says.
+process ends. A release is matched to the oldest of the grants that it means (``expiries.meant``). If there is none, it
+is matched to the oldest grant of the caller, or else of the caller's process or Ray task. Failing that, and if anyone
+may release, it is matched to the oldest grant of all. A release that matches no grant adds a permit. Wherever grants
+have a ``ttl``, the one that expires first is matched instead of the oldest. So a holder never loses a permit earlier
+than its own ``ttl`` says.
 
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
@@ -18,7 +19,7 @@ since then no grant was outstanding, the release would have had no grant to matc
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
@@ -33,7 +34,8 @@ from concoord_ray.objects.bases import (
     Enterable,
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extend_callers, too_late
+from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.protocol.commands import SECOND_EDITION
 from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
@@ -70,7 +72,7 @@ class OutstandingGrant:
 
 
 #: A key selects a set of grants: (scope, name) selects the grants of one caller, (scope,) the grants of one scope, and
-#: () all grants.
+#: () all grants. A call of ``lost`` may also watch (scope, name, number), which selects one grant.
 _Key = tuple[Any, ...]
 
 
@@ -114,11 +116,12 @@ class Holdings:
 
     def has_any(self, key: _Key) -> bool:
         """Return whether a key selects any outstanding grant."""
-        return key in self._by_key
+        return key[-1] in self._by_key.get(key[:2], ()) if key[2:] else key in self._by_key
 
-    def live_grants(self, scope: Scope) -> Iterator[UnreleasedGrant]:
-        """Yield the outstanding grants of a scope."""
-        return (UnreleasedGrant(hold.owner, hold.number, hold.left) for hold in self._by_key.get((scope,), {}).values())
+    def live_grants(self, owner: Owner | None) -> Iterator[UnreleasedGrant]:
+        """Yield the outstanding grants of one caller, or of all."""
+        holds: Iterable[OutstandingGrant] = self._by_key.get(() if owner is None else _keys(owner)[0], {}).values()
+        return (UnreleasedGrant(hold.owner, hold.number, hold.left, "") for hold in holds)
 
     def has(self, scope: Scope, amount: int) -> bool:
         """Return whether a scope holds at least this amount."""
@@ -128,10 +131,14 @@ class Holdings:
                 return True
         return False
 
-    def give_back(self, owner: Owner, amount: int) -> int:
-        """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant."""
+    def give_back(self, owner: Owner, amount: int, first: Sequence[int] = ()) -> int:
+        """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant.
+
+        The grants with the numbers in ``first`` are matched before all others.
+        """
         while amount > 0 and self._widest(owner) in self._by_key:
-            grants = next(self._by_key[key] for key in _keys(owner) if key in self._by_key)
+            grants = {number: self._by_key[()][number] for number in first if number in self._by_key[()]}
+            grants = grants or next(self._by_key[key] for key in _keys(owner) if key in self._by_key)
             first_due = None if self.expiries is None else self.expiries.first_due(grants)
             hold = next(iter(grants.values())) if first_due is None else grants[first_due]
             part = min(amount, hold.left)
@@ -286,50 +293,55 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @method
     @gives_back
-    def release(self, n: int = 1) -> None:
-        """Release ``n`` permits. Raises ValueError if ``n`` is below one.
+    def release(self, n: int = 1, *, name: str | None = None) -> None:
+        """Release ``n`` permits, of the grant that the call means if there is one (see ``extend``).
 
-        With ``holders_only``, raises RuntimeError, and releases nothing, if the caller's process or Ray task holds
-        fewer than ``n`` permits. Raises GrantLost if the ``ttl`` of some of the permits is over; the rest of
-        them are released.
+        Raises ValueError if ``n`` is below one. With ``holders_only``, raises RuntimeError, and releases nothing, if
+        the caller's process or Ray task holds fewer than ``n`` permits; and so does a ``name`` whose grant has fewer.
+        Raises GrantLost if the ``ttl`` of some of the permits is over; the rest of them are released.
         """
         n, call, expiries = at_least_one(n), current(), self._holdings.expiries
-        late = (
-            0 if expiries is None else expiries.take_late(call.owner, self._holdings.live_grants(call.owner.scope), n)
-        )
+        is_any = expiries is None and name is None and call.owner.block is None  # Then the search is not needed.
+        grants = [] if is_any else meant(expiries, self._holdings.live_grants, name, is_release=True)
+        if name is not None and grants[0].amount < n:
+            raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
+        late = 0 if expiries is None else expiries.take_late(grants, n)
         if n > late:
-            self._release(call, n - late)
+            self._release(call, n - late, grants if call.effects.edition > SECOND_EDITION else [])
         if late:
             raise too_late("release", TTL_OVER)
 
     @method
-    def extend(self, seconds: float) -> bool:
-        """Let the ``ttl`` of the caller's permits end ``seconds`` from now, even if that shortens it, and return True.
+    def extend(self, seconds: float, *, name: str | None = None) -> bool:
+        """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
 
-        If the calling thread or task holds no permit, this applies to the permits of its process or Ray task. Raises
-        GrantLost if the ``ttl`` is over or no permit is held, and RuntimeError if none has a ``ttl``. A retry is safe.
+        The grant and the errors are as in ``Lock.extend``. If the caller has acquired several times without a block,
+        this applies to all those permits. A retry is safe.
         """
-        return extend_callers(self._holdings.expiries, self._holdings.live_grants(current().owner.scope), seconds)
+        expiries = self._holdings.expiries
+        return extension(expiries, meant(expiries, self._holdings.live_grants, name), seconds)()
 
     @method
     @awaits_loss
-    def lost(self) -> bool:
-        """Wait until the caller loses a permit (True), or has released all its permits (False).
+    def lost(self, *, name: str | None = None) -> bool:
+        """Wait until one of the permits that ``extend`` would renew is lost (True), or all are released (False).
 
-        This watches the permits of the calling thread or task. If that thread or task holds none, this watches the
-        permits of its process or Ray task. A permit is lost when its ``ttl`` is over, or when its holder's session or
-        Ray task ends. The result is also True if this process cannot renew its lease.
+        A permit is lost when its ``ttl`` is over, or when its holder's session or Ray task ends. The result is also
+        True if this process cannot renew its lease.
 
-        Return True at once if a permit's ``ttl`` is already over and the caller has not called ``release`` since.
-        Raises RuntimeError if the caller holds no permit.
+        Return True at once if a permit's ``ttl`` is already over and its holder has not called ``release`` since.
+        Raises RuntimeError if there is no such permit.
         """
-        owner, holdings = current().owner, self._holdings
-        if holdings.expiries is not None and holdings.expiries.late(owner, holdings.live_grants(owner.scope)):
-            return True
-        key = next((key for key in _keys(owner) if key and holdings.has_any(key)), None)
-        if key is None:
-            raise RuntimeError("cannot await the loss of a permit: this process or Ray task holds none")
-        return cast("bool", self._watchers.park(self, note=key))
+        call, grants = current(), meant(self._holdings.expiries, self._holdings.live_grants, name)
+        if not grants:
+            raise RuntimeError("cannot await the loss of a permit that is not held")
+        holder, number, _, why = grants[0]
+        key: _Key = holder.scope, holder.name, number
+        if holder != call.owner and call.effects.edition <= SECOND_EDITION:
+            key = key[:1]
+        elif holder == call.owner and name is None and call.owner.block is None:
+            key = key[:2]
+        return bool(why) or cast("bool", self._watchers.park(self, note=key))
 
     @method
     def resize(self, value: int) -> None:
@@ -435,18 +447,19 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
             return False
         return (self._value, self._bound, self._holders_only) == (new._value, new._bound, new._holders_only)
 
-    def _release(self, call: CallContext, n: int) -> None:
-        if self._holders_only and not self._holdings.has(call.owner.scope, n):
+    def _release(self, call: CallContext, n: int, grants: list[UnreleasedGrant]) -> None:
+        is_foreign = any(each.owner.scope != call.owner.scope for each in grants)
+        if self._holders_only and (is_foreign or not self._holdings.has(call.owner.scope, n)):
             raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
         if self._bound is not None and self._value + n > self._bound:
             raise ValueError("Semaphore released too many times")
         call.effects.changing()
-        self._holdings.give_back(call.owner, n)
+        self._holdings.give_back(call.owner, n, [each.number for each in reversed(grants)])
         self._add(n)
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Free the permits of a grant whose ``ttl`` is over."""
-        self._tell_watchers(_keys(owner).__contains__, taken=True)
+        self._tell_watchers((*_keys(owner), (owner.scope, owner.name, number)).__contains__, taken=True)
         permits = self._holdings.expire(number)
         self._add(permits)
         return permits

@@ -20,7 +20,7 @@ from msgspec.structs import astuple, replace
 from concoord_ray.paxos.messages import Member, is_stop_sign
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.families import FamilyKey
-from concoord_ray.protocol.owners import CallSite
+from concoord_ray.protocol.owners import BlockId, CallSite
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -401,7 +401,7 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     second_former: bytes | None = None
 
 
-@stored("Call", version=2)
+@stored("Call", version=3)
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
@@ -419,6 +419,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     #: The keys whose objects the call needs. If ``object_id`` is a family, the first of them is called. The handles of
     #: the others are in the arguments.
     family_keys: tuple[FamilyKey, ...] = ()
+    #: The ``with`` block of the object that the call belongs to.
+    block: BlockId | None = None
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

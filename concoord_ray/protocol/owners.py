@@ -39,7 +39,22 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_timeout: bool = False
 
 
-@stored("Owner", version=2)
+@stored("BlockId")
+class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The ``with`` block that a call belongs to. ``client.block_context`` says which block that is."""
+
+    #: The name of the caller that has entered the block.
+    holder: str
+    #: Later blocks of a process have higher numbers.
+    number: int
+    #: Whether a release in the block is only for the block's grant. Otherwise it may be a signal, as in ``threading``.
+    is_exact: bool = False
+    #: Whether the holder is an asyncio task or not the main thread, and so may be one request among others.
+    is_private: bool = False
+    is_open: bool = True
+
+
+@stored("Owner", version=3)
 class Owner(msgspec.Struct, frozen=True, gc=False):
     """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart.
 
@@ -52,6 +67,8 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
     label: str | None = None
     #: The site of the call that waits or has acquired. Comparisons ignore it too.
     site: CallSite | None = None
+    #: The block that this call belongs to. Comparisons ignore it too.
+    block: BlockId | None = None
 
     def __eq__(self, other: object) -> bool:
         return type(other) is Owner and self.session == other.session and self.name == other.name

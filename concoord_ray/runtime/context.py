@@ -19,8 +19,9 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 from typing_extensions import override
 
 from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.families import key_of
-from concoord_ray.protocol.owners import CallSite, Owner, Scope
+from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 
 #: The ``CallContext.stage`` in which values are unpickled.
@@ -35,6 +36,7 @@ class CallContext:
     """
 
     __slots__ = (
+        "_block",
         "_caller",
         "_owner",
         "_site",
@@ -50,14 +52,14 @@ class CallContext:
     )
 
     def __init__(
-        self, effects: Effects, session: int, seq: int, caller: str, object_id: int, site: CallSite | None = None
+        self, effects: Effects, session: int, seq: int, caller: str, object_id: int, origin: Call | Owner | None = None
     ) -> None:
-        """Create the context. ``caller`` identifies the calling thread or task, and becomes ``Owner.name``."""
+        """Create the context. ``caller`` becomes ``Owner.name``, and ``origin`` has the call's site and block."""
         self.effects = effects
         self.session = session
         self.seq = seq
         self._caller = caller
-        self._site = site
+        self._site, self._block = (None, None) if origin is None else (origin.site, origin.block)
         self._owner: Owner | None = None
         self.object_id = object_id
         self.method = ""
@@ -74,7 +76,7 @@ class CallContext:
     def owner(self) -> Owner:
         """The caller of the method."""
         if self._owner is None:  # Most calls never need their caller.
-            self._owner = Owner(self.session, self._caller, None, self._site)
+            self._owner = Owner(self.session, self._caller, None, self._site, self._block)
         return self._owner
 
     def name_caller(self, name: str | None) -> None:
@@ -83,7 +85,7 @@ class CallContext:
             return
         if not isinstance(name, str):
             raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
-        self._owner = Owner(self.session, self._caller, name, self._site)
+        self._owner = Owner(self.session, self._caller, name, self._site, self._block)
 
     def begin_user_code(self, stage: str = "running") -> None:
         """Start new random values for what runs next, such as a method after its arguments were unpickled.

@@ -26,9 +26,9 @@ class CountedSemaphore(DSemaphore):
         return self._value == self._expected
 
     @method
-    def release(self, n: int = 1) -> None:
+    def release(self, n: int = 1, *, name: str | None = None) -> None:
         self._expected += n
-        super().release(n=n)
+        super().release(n=n, name=name)
 
     def _give_back(self, grant: Any) -> None:
         self._expected += self._granted.pop(grant.number)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
-from concoord_ray.protocol.commands import FIRST_EDITION
+from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, SECOND_EDITION
 from tests.machine.log import Handle
 from tests.objects.calls import RestoredStory, Story
 
@@ -157,6 +157,35 @@ def test_a_late_extension_does_not_reach_another_thread_of_the_process(cls: type
     story.does("a:2", acquire, ttl=1)
     story.waits_for(1)
     assert story.does("a:1", "extend", 60) == {"a:1": GrantLost}
+
+
+@pytest.mark.parametrize(("cls", "args", "acquire"), [(Semaphore, (2,), "acquire"), (RWLock, (), "acquire_read")])
+@pytest.mark.parametrize(
+    ("edition", "renewer", "told", "left"),
+    [
+        (EDITION, "a:1", True, ["1"]),
+        (EDITION, "a:3", RuntimeError, []),
+        (SECOND_EDITION, "a:1", True, ["1"]),
+        (SECOND_EDITION, "a:3", True, ["1", "2"]),
+    ],
+)
+def test_an_extension_renews_no_grant_of_another_thread_except_in_an_older_log(
+    monkeypatch: pytest.MonkeyPatch,
+    cls: type,
+    args: Any,
+    acquire: str,
+    edition: int,
+    renewer: str,
+    told: Any,
+    left: Any,
+) -> None:
+    monkeypatch.setattr("tests.machine.log.EDITION", edition)
+    story = Story(cls, *args)
+    story.does("a:1", acquire, ttl=1)
+    story.does("a:2", acquire, ttl=1)
+    assert story.does(renewer, "extend", 60) == {renewer: told}
+    story.waits_for(1)
+    assert holders(story) == left
 
 
 @EXCLUSIVE

@@ -12,7 +12,7 @@ from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 
 def test_a_class_is_found_by_its_tag() -> None:
     find, arguments = reduce_tagged(Owner)
-    assert arguments == ("Owner", 2)
+    assert arguments == ("Owner", 3)
     assert find(*arguments) is Owner
 
 
@@ -22,7 +22,7 @@ def test_a_copied_class_cannot_keep_the_tag_of_its_original() -> None:
     assert tagged("Owner", 1) is Owner
 
 
-@pytest.mark.parametrize(("tag", "version"), [("Owner", 3), ("Unheard of", 1)])
+@pytest.mark.parametrize(("tag", "version"), [("Owner", 4), ("Unheard of", 1)])
 def test_a_tag_or_version_of_a_later_release_is_refused(tag: str, version: int) -> None:
     with pytest.raises(pickle.UnpicklingError, match="later release"):
         tagged(tag, version)

@@ -242,6 +242,16 @@ def a_ttl_ends_unless_it_is_extended(call: Call) -> Any:
     return is_lost, too_late, call(lock.acquire, timeout=SHORT_S), outcome(concoord.delete, lock)
 
 
+@gives((True, "GrantLost", "RuntimeError", True))
+def a_thread_means_the_grant_of_its_block(call: Call) -> Any:
+    permits = concoord.Semaphore.remote(2)
+    with ThreadPoolExecutor(1) as thread, permits.holding(ttl=LONG_S, name="outer"):
+        with pytest.raises(concoord.GrantLost), permits.holding(ttl=SHORT_S):
+            inner = [thread.submit(outcome, call, *each).result() for each in ([permits.lost], [permits.extend, 1])]
+        unnamed = outcome(call, permits.lost, name="inner")
+        return *inner, unnamed, thread.submit(call, permits.extend, LONG_S).result()
+
+
 @gives(([1, 2, 3], 1, ["job"]))
 def a_job_is_retried_after_its_delay_until_it_is_dead(call: Call) -> Any:
     jobs, attempts = concoord.WorkQueue.remote(max_attempts=3, retry_delay=SHORT_S / 2), []

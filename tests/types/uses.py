@@ -56,7 +56,7 @@ def locks() -> None:
 
     concoord.RateLimiter.remote(rate=20).set_rate(0, burst=2)
     with lock.holding(ttl=5), concoord.Semaphore.remote().holding(ttl=5):
-        assert_type(concoord.Semaphore.remote().lost(), bool)
+        assert_type(concoord.Semaphore.remote().lost(name="job"), bool)
 
     lock.aquire()  # type: ignore[operator]
     lock.aquire.remote()  # type: ignore[attr-defined]

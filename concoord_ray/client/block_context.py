@@ -1,0 +1,100 @@
+"""Which ``with`` blocks the running code belongs to, so that its ``extend``, ``lost`` or ``release`` means their grant.
+
+Code belongs to the blocks that it is in, and to those in which its task or thread was started, even after they have
+ended. A call names the innermost such block of its object, and the ensemble finds the grant (``objects.expiries``).
+
+The blocks are in a context variable, which asyncio passes on to tasks. Python does not pass it on to threads. So the
+first block of a process wraps ``Thread.start`` and ``ThreadPoolExecutor.submit``, as OpenTelemetry does for its spans.
+No other context variable is passed on.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.owners import IN_TASK, BlockId
+
+#: Tasks that each start the next one in a block inherit ever more ended blocks. Only the innermost so many are kept.
+_MOST_ENDED = 64
+
+_numbers = itertools.count(1)
+#: The blocks of the running code, the innermost last.
+_blocks: ContextVar[tuple[BlockContext, ...]] = ContextVar("concoord_blocks", default=())
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lambda: _blocks.set(()))
+
+
+class BlockContext:
+    """One ``with`` block over some objects of a client, as the code in it sees it."""
+
+    def __init__(self, client: object, objects: Iterable[ObjectInfo], holder: str, *, is_exact: bool) -> None:
+        is_private = "/" in holder or threading.current_thread() is not threading.main_thread()
+        self.id = BlockId(holder, next(_numbers), is_exact, is_private)
+        self.objects = {_key(client, each) for each in objects}
+
+    def enter(self) -> None:
+        """Let the running code, and what it starts from now on, belong to this block."""
+        _pass_on_to_threads()
+        outer = _blocks.get()
+        _blocks.set((*(each for each in outer[:-_MOST_ENDED] if each.id.is_open), *outer[-_MOST_ENDED:], self))
+
+    def leave(self) -> None:
+        """End the block. What was started in it now belongs to a grant that is over. Safe to repeat, on any thread."""
+        self.id = replace(self.id, is_open=False)
+        _blocks.set(tuple(each for each in _blocks.get() if each is not self))
+
+    def is_left_by(self, caller: str) -> bool:
+        """Return whether this is the holder, past a block that was ended from elsewhere or by its Ray task's end."""
+        is_holder = caller.partition(IN_TASK)[0] == self.id.holder.partition(IN_TASK)[0]
+        return is_holder and not (self.id.is_open and caller == self.id.holder)
+
+
+def current_block(client: object, info: ObjectInfo, caller: str) -> BlockId | None:
+    """Return the innermost block of an object that the running code belongs to, or None if there is none."""
+    for block in reversed(_blocks.get()):
+        if _key(client, info) in block.objects and not block.is_left_by(caller):
+            return block.id
+    return None
+
+
+def _key(client: object, info: ObjectInfo) -> object:
+    return client, info.family or info.object_id, info.subscript
+
+
+def _run_in(blocks: tuple[BlockContext, ...], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    before = _blocks.set(blocks)
+    try:
+        return function(*args, **kwargs)
+    finally:
+        _blocks.reset(before)
+
+
+@functools.cache
+def _pass_on_to_threads() -> None:
+    """Pass the blocks on to new threads. In a pool they go to the job instead, since its thread runs others' too."""
+    start = threading.Thread.start
+    submit: Callable[..., Any] = ThreadPoolExecutor.submit
+
+    @functools.wraps(start)
+    def start_in_blocks(thread: threading.Thread) -> None:
+        if blocks := _blocks.get():
+            vars(thread)["run"] = functools.partial(_run_in, blocks, thread.run)
+        start(thread)
+
+    @functools.wraps(submit)
+    def submit_in_blocks(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if (blocks := _blocks.get()) and type(pool).__name__ != "InterpreterPoolExecutor":  # That pickles its jobs.
+            job = functools.partial(_run_in, blocks, job)
+        return _run_in((), submit, pool, job, *args, **kwargs)
+
+    threading.Thread.start, ThreadPoolExecutor.submit = start_in_blocks, submit_in_blocks  # type: ignore[method-assign, assignment]
