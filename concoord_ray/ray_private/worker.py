@@ -595,6 +595,16 @@ class _Attempt:
         """Return whether the process still has the title of this task."""
         return process_title() == self.process_title != ""
 
+    def is_running(self) -> bool:
+        """Return whether the task seems to run. The next task of the same function looks the same."""
+        if self.generator is not None:
+            generator = self.generator()
+            return generator is not None and generator.gi_frame is not None
+        in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
+        if self.has_its_title() or not in_loop:
+            return True
+        return bottom is not None and (self.code in (None, bottom.f_code) or _is_rays_own(bottom) or _yields(bottom))
+
 
 class WorkerTasks:
     """Tracks the one task that this worker runs at a time. It implements ``client.calls.RayTasks``.
@@ -642,20 +652,17 @@ class WorkerTasks:
         return attempt.title or ("" if attempt.code is None else attempt.code.co_name), ""
 
     def is_running(self, name: str) -> bool:
-        """Return whether the task with this name runs. Any thread may call this."""
-        attempt = self._attempt
-        if attempt is None or attempt.name != name:
-            return False
-        if attempt.generator is not None:
-            generator = attempt.generator()
-            return generator is not None and generator.gi_frame is not None
-        if attempt.has_its_title():
-            return True
-        in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
-        if not in_loop or bottom is None:
-            return not in_loop
-        is_other = attempt.code is not None and bottom.f_code is not attempt.code
-        return not is_other or _is_rays_own(bottom) or _yields(bottom)
+        """Return whether the task with this name runs. Any thread may call this, and it does not block.
+
+        A task that has ended is forgotten, or the threads of the next task of the same function would take its name.
+        """
+        if self._lock.acquire(blocking=False):  # Or else the next call will look.
+            try:
+                if self._attempt is not None and not self._attempt.is_running():
+                    self._attempt = None
+            finally:
+                self._lock.release()
+        return (attempt := self._attempt) is not None and attempt.name == name
 
     def new_bell(self) -> RefBell | None:
         """Return a ``RefBell``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
@@ -685,13 +692,13 @@ class WorkerTasks:
             return attempt.name
 
     def _of_new_thread(self) -> str:
-        if (attempt := self._attempt) is not None and attempt.generator is None and attempt.has_its_title():
-            return attempt.name
         in_loop, bottom = bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
-        if not in_loop or bottom is None or _is_rays_own(bottom):
-            return ""  # No task runs: the thread works for the process.
         with self._lock:
             attempt = self._attempt
+            if attempt is not None and attempt.generator is None and attempt.has_its_title():
+                return attempt.name
+            if not in_loop or bottom is None or _is_rays_own(bottom):
+                return ""  # No task runs: the thread works for the process.
             if attempt is None or attempt.code is not bottom.f_code:
                 attempt = self._attempt = _Attempt(f"thread-{next(_serials)}", None, bottom.f_code)
                 if _yields(bottom):

@@ -55,7 +55,7 @@ def test_a_task_without_a_python_frame_runs_while_the_process_has_its_title(monk
     name = tasks.of_caller()
     with ThreadPoolExecutor() as threads:
         assert (tasks.is_running(name), threads.submit(tasks.of_caller).result(20)) == (True, name)
-    for title in ("ray::IDLE", "ray::another"):
+    for title in ("ray::IDLE", "ray::compiled"):  # The next task of the same function is another.
         assert not tasks.is_running(name), title
 
 
