@@ -269,6 +269,17 @@ def test_a_block_that_another_thread_has_ended_does_not_bind_its_holder(thread: 
     contextvars.Context().run(story)
 
 
+def test_an_exit_by_hand_does_not_choose_among_the_blocks_of_others(thread: Callable[..., Any]) -> None:
+    async def enter() -> None:
+        await permits.__aenter__()
+
+    permits = concoord.Semaphore.remote(2)
+    asyncio.run(enter())
+    asyncio.run(enter())
+    with pytest.raises(RuntimeError, match="not entered by this caller"):
+        thread(permits.__exit__)
+
+
 def test_ended_blocks_do_not_pile_up_in_a_chain_of_tasks() -> None:
     context = contextvars.Context()
     for _ in range(3 * block_context._MOST_ENDED):

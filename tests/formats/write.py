@@ -57,7 +57,7 @@ ATTRIBUTES = FOLDER / "attributes.json"
 
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
     """Return the command that the decorator sends to create an object, without the path of its source."""
-    command = concoord.ReplicatedClass[..., Any](cls, name=name)._creation(args, kwargs)[0]
+    command = concoord.ReplicatedClass[..., Any](cls, name=name)._creation(args, kwargs)
     return msgspec.structs.replace(command, owner="main", about=msgspec.structs.replace(command.about, place=""))
 
 
