@@ -48,6 +48,7 @@ nav:
       - docs/running.md
       - docs/shared-cluster.md
       - docs/keeping-state.md
+      - docs/two-clusters.md
       - docs/undo.md
       - docs/upgrading.md
       - docs/placement.md

@@ -89,9 +89,8 @@ def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:
 
 
 def test_the_only_thread_pool_is_the_one_that_works_at_exit(nodes: Nodes) -> None:
-    named = ((where, {getattr(node, "id", ""), getattr(node, "attr", "")}) for where, node in nodes)
-    users = {where.partition(":")[0] for where, names in named if "ThreadPoolExecutor" in names}
-    assert users == {"concoord_ray/thread_pool.py"}
+    calls = ((where, ast.unparse(node.func)) for where, node in nodes if isinstance(node, ast.Call))
+    assert [where for where, called in calls if called.endswith("ThreadPoolExecutor")] == []
 
 
 def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:

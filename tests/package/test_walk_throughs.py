@@ -69,7 +69,7 @@ def test_keeping_state_over_two_runs_and_then_in_two_terminals(reader: Reader) -
     twice = printed("keeping-state.md", "Try it", "sh")[1]
     assert reader.type(twice).finish() == re.findall(r"# (.+)", twice) == ["visit 1", "visit 2"]
 
-    (reader.home / "both.py").write_text(printed("keeping-state.md", "Two clusters with one archive", "py")[0])
+    (reader.home / "both.py").write_text(printed("two-clusters.md", "Try it", "py")[0])
     command = f"{twice.splitlines()[0]}\npython both.py"
     find_line(first := reader.type(command), "as the owner")
     find_line(second := reader.type(command), "as a guest")
