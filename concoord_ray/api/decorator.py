@@ -36,17 +36,27 @@ import ray
 
 from concoord_ray.api import module_handles
 from concoord_ray.api.determinism import Determinism, check
-from concoord_ray.api.ensemble import full_name, handle_of, init, name_prefix, or_default
-from concoord_ray.api.handle import Handle, resolved, resolved_async
+from concoord_ray.api.ensemble import ensembles_in, full_name, handle_of, init, is_replaced, name_prefix
+from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
+from concoord_ray.client.parts import PartsReached
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, stand_in
+from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, stand_in
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
-from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
+from concoord_ray.errors import (
+    CallTimeout,
+    ConfigurationError,
+    NoSuchObject,
+    OutcomeUnknown,
+    Overloaded,
+    Quarantined,
+    QuorumLost,
+    SessionExpired,
+)
 from concoord_ray.pickling.arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.resolving import package_of
 from concoord_ray.pickling.state import named
@@ -91,6 +101,9 @@ C = TypeVar("C", bound=type[Typed])
 H_co = TypeVar("H_co", covariant=True)
 
 _OURS = f"{__name__.partition('.')[0]}."
+
+#: If one ensemble of a family has not answered after this long, ``keyed`` asks the next.
+_ASK_NEXT_S = 2.0
 
 _warned: WeakSet[type] = WeakSet()
 
@@ -151,6 +164,9 @@ class ReplicatedClass(Generic[P, H_co]):
         set is dropped whenever it is as new again, which no call of it can notice. Other objects stay until they, or
         their family, are deleted; or, with the option ``idle_ttl``, until they have had no call for that many seconds.
 
+        With a list as the option ``ensemble``, the keys are spread over those ensembles. Raises ConfigurationError if
+        the family was created with another list.
+
         Raises ConfigurationError if there is no ``name``, ObjectExists if something else has that name, and TypeError
         if the constructor does not take these arguments. Safe to repeat, in any process, like ``get_if_exists=True``.
         """
@@ -159,13 +175,11 @@ class ReplicatedClass(Generic[P, H_co]):
         return cast("Family[H_co]", self.options(get_if_exists=True)._create(args, kwargs, is_family=True))
 
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
-        attachment = attach_or_init(or_default(self.chosen.get("ensemble")))
+        ensembles = ensembles_in(self.chosen.get("ensemble"))
+        attachment = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
         given = resolved(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given), is_family)
-        _warn_of_libraries(attachment, self._cls)
-        with _advising_take_over(attachment):
-            info: ObjectInfo = attachment.client.call(creation)
-        handle = self._handle(attachment, creation, info, texts)
+        handle = self._spread(creation, texts) if attachment is None else self._create_in(attachment, creation, texts)
         if (module := module_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
             module_handles.remember(
@@ -173,9 +187,27 @@ class ReplicatedClass(Generic[P, H_co]):
             )
         return handle
 
+    def _create_in(self, attachment: Attachment, creation: Create, texts: dict[str, str]) -> H_co:
+        _warn_of_libraries(attachment, self._cls)
+        with _advising_take_over(attachment):
+            info: ObjectInfo = attachment.client.call(creation)
+        return self._handle(attachment, creation, info, texts)
+
+    def _spread(self, creation: Create, texts: dict[str, str]) -> H_co:
+        """Find a family that spreads over several ensembles by asking one of them, or else create it in all.
+
+        Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
+        ensemble that is in both, and before it can call a key.
+        """
+        if (found := _find_complete(creation)) is not None:
+            return self._create_in(found, creation, texts)
+        parts = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]
+        cast("SpreadHandle", parts[0]).concoord_link()
+        return parts[0]
+
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
-        attachment = attachment_to(or_default(self.chosen.get("ensemble")))
+        attachment = attachment_to(ensembles_in(self.chosen.get("ensemble"))[0])
         given = await resolved_async(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given))
         if _compared.get(self._cls) != attachment.plan.run_id:
@@ -208,10 +240,13 @@ class ReplicatedClass(Generic[P, H_co]):
     ) -> Create:
         if self._idle_ttl_s is not None and not is_family:
             raise ConfigurationError("idle_ttl is for the objects of a family: write keyed(...), or remove it.")
+        if len(ensembles := ensembles_in(self.chosen.get("ensemble"))) > 1 and not is_family:
+            raise ConfigurationError("Only a family spreads over several ensembles: write keyed(...), or name one.")
         described = _encoded_class(self._cls)
         used: list[Any] = []
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
-        check_ensemble(used, or_default(self.chosen.get("ensemble")))
+        for name in ensembles:
+            check_ensemble(used, name)
         return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
@@ -227,7 +262,28 @@ class ReplicatedClass(Generic[P, H_co]):
             is_family=is_family,
             family_keys=family_keys(used),
             idle_ttl_s=self._idle_ttl_s,
+            ensembles=ensembles if len(ensembles) > 1 else (),
         )
+
+
+def _find_complete(creation: Create) -> Attachment | None:
+    """Return the attachment to an ensemble that knows all parts of a family; None if some may have to be created.
+
+    The first ensemble that answers decides. Those to which this process is connected are asked first.
+    """
+    connected = {each.plan.name for each in attachments()}
+    for name in sorted(creation.ensembles, key=lambda each: each not in connected):
+        if (attachment := find_attachment(name)) is None:
+            continue
+        try:
+            info = attachment.client.call(Lookup(creation.name or ""), readonly=True, timeout_s=_ASK_NEXT_S)
+        except NoSuchObject:
+            return None
+        except (CallTimeout, OutcomeUnknown, QuorumLost):
+            continue
+        is_lost = any(is_replaced(each, part[0]) for each, part in zip(info.ensembles, info.parts, strict=False))
+        return attachment if info.ensembles != creation.ensembles or (info.parts and not is_lost) else None
+    return None
 
 
 def _info_of(value: Any) -> ObjectInfo | None:
@@ -564,7 +620,9 @@ def upgrade(
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
-    handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
+    handle = handle_of(name_or_handle, ensembles_in(ensemble or chosen.get("ensemble"))[0], chosen.get("namespace"))
+    if isinstance(handle, SpreadHandle):
+        return _upgrade_parts(handle, lambda part: upgrade(part, decorated, migrate, classes=classes, force=force))
     if handle.concoord_info().subscript:
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
@@ -581,6 +639,16 @@ def upgrade(
         )
         _warn(text, EditedClassWarning)
     return handle
+
+
+def _upgrade_parts(family: SpreadHandle, upgrade_part: Callable[[Handle[Any]], Handle[Any]]) -> Handle[Any]:
+    progress = PartsReached(f"upgrade() of {family.name!r}", family.concoord_info().ensembles)
+    for name, part in (parts := family.concoord_parts()).items():
+        with progress.step(name):
+            upgrade_part(part)
+    progress.check()
+    family.concoord_update(parts[family.concoord_ensemble_name()].concoord_info())
+    return family
 
 
 def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:

@@ -16,16 +16,17 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, cast, get_origin, overload
 
 import ray
 
 from concoord_ray.api.deadlocks import find_deadlocks
-from concoord_ray.api.handle import Handle
+from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.archive.standing import Wish
 from concoord_ray.client.listings import all_uses, list_all
+from concoord_ray.client.parts import PartsReached
 from concoord_ray.cluster import actors, environment, records, wishes
 from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, stand_in
 from concoord_ray.cluster.driver_exit import watch_exit
@@ -62,6 +63,7 @@ from concoord_ray.protocol.commands import (
     Resume,
 )
 from concoord_ray.protocol.generations import next_generation
+from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.reports import (
     ObjectReport,
     SessionUses,
@@ -455,7 +457,7 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
         raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
     of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
     name = full_name(name, namespace or of_class.get("namespace"))
-    attachment, info = ask(or_default(ensemble or of_class.get("ensemble")), Lookup(name))
+    attachment, info = ask(ensembles_in(ensemble or of_class.get("ensemble"))[0], Lookup(name))
     if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
         raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
     return Handle(attachment.plan.name, attachment.plan.ensemble, info)
@@ -575,6 +577,12 @@ def delete(
     its holder's release would reach the new object.
     """
     handle = handle_of(target, ensemble, namespace)
+    if isinstance(handle, SpreadHandle):  # A part may have been restored, or created again, since the handle was made.
+        info = handle.concoord_attachment().client.call(Lookup("", handle.concoord_info().object_id), readonly=True)
+        if info.parts and handle.concoord_ensemble_name() in info.ensembles:
+            handle.concoord_update(info)
+            _delete_parts(handle, force=force)
+            return
     if (object_id := _present_id(handle)) is None:
         return
     try:
@@ -582,6 +590,19 @@ def delete(
     except NoSuchObject:
         if not handle.concoord_info().subscript:  # Otherwise the key's object has gone meanwhile.
             raise
+
+
+def _delete_parts(family: SpreadHandle, *, force: bool) -> None:
+    """Delete a family in all its ensembles. The handle's own part stays until the others are gone, for a repeat."""
+    progress = PartsReached(f"delete() of {family.name!r}", family.concoord_info().ensembles)
+    *others, (own_name, own) = family.concoord_parts().items()
+    for name, part in others:
+        with progress.step(name), contextlib.suppress(NoSuchObject):  # An earlier attempt may have deleted it.
+            delete(part, force=force)
+    progress.check()
+    with progress.step(own_name):
+        delete(own, force=force)
+    progress.check()
 
 
 def resume(
@@ -614,6 +635,23 @@ def or_default(name: str | None = None) -> str:
         return name
     of_job = _find_job_default() if is_worker() and not is_forked() and _may_be_in_test() else None
     return of_job or os.environ.get(variable_of("ensemble")) or "default"
+
+
+def ensembles_in(option: Any) -> tuple[str, ...]:
+    """Return the names in the option ``ensemble``, which may be None, a name or a list. Raises ConfigurationError."""
+    if option is None or isinstance(option, str):
+        return (or_default(option),)
+    for name in option if isinstance(option, Sequence) else ():
+        check_name(name)
+    if not isinstance(option, Sequence) or not 0 < len(option) == len(set(option)):
+        raise ConfigurationError(f"ensemble={option!r}: give a name, or a list of different names.")
+    return tuple(option)
+
+
+def is_replaced(name: str, ensemble_id: str) -> bool:
+    """Return whether the ensemble called ``name`` is known to be another now, without connecting to it."""
+    plan = None if is_forked() else _find_plan(name)
+    return plan is not None and plan.ensemble != ensemble_id and not are_related(plan.ensemble, ensemble_id)
 
 
 def _find_job_default() -> str | None:

@@ -7,12 +7,13 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import threading
 from collections.abc import Coroutine, Generator, Mapping
 from inspect import Signature
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
 
 import ray
 from msgspec.structs import replace
@@ -27,16 +28,25 @@ from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_ow
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.client.listings import KeyIterator
+from concoord_ray.client.parts import PartsReached
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
+from concoord_ray.cluster.attachment import (
+    Attachment,
+    ask,
+    attachment_to,
+    attachments,
+    find_attachment,
+    handled,
+    stand_in,
+)
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.sealed import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.pickling.versions import pin
-from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, subscript_of
+from concoord_ray.protocol.commands import Call, CallKey, Help, LinkParts, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, part_of, subscript_of
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
@@ -356,7 +366,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
             """Create a handle whose class has the object's operators."""
             if info.is_family:
-                return super().__new__(_FamilyHandle)
+                return super().__new__(SpreadHandle if info.ensembles else _FamilyHandle)
             operators = _OPERATORS.intersection(info.methods)
             return super().__new__(_with_operators(operators) if operators else cls)
 
@@ -367,7 +377,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         #: The lifeline keeps an unnamed object alive. It is None if the object exists until it is deleted.
         self._lifeline = lifeline
         pin(info.about.module)
-        handled.add(ensemble_name)
+        handled.update(info.ensembles, (ensemble_name,))
         super().__init__()
 
     @property
@@ -536,7 +546,15 @@ class _FamilyHandle(Handle[Any]):
 
     def keys(self) -> KeyIterator:
         """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
-        return KeyIterator(lambda: self.concoord_attachment().client, self._info.object_id)
+        parts = {name: (part._client, part._info.object_id) for name, part in self.concoord_parts().items()}
+        return KeyIterator(f"keys() of {self.name!r}", parts)
+
+    def _client(self) -> Client:
+        return self.concoord_attachment().client
+
+    def concoord_parts(self) -> dict[str, _FamilyHandle]:
+        """Return the family in each ensemble, by the ensemble's name."""
+        return {self._ensemble_name: self}
 
     @override
     def concoord_help(self, method: str) -> Help:
@@ -551,6 +569,114 @@ class _FamilyHandle(Handle[Any]):
     @override
     def concoord_taking(self) -> NoReturn:
         raise TypeError(f"{self!r} is not a context manager: enter the object for one key, with family[key]")
+
+
+class SpreadHandle(_FamilyHandle):
+    """The handle of a family in several ensembles. It is that of one part, which knows the others."""
+
+    def __repr__(self) -> str:
+        return f"<concoord family of {self._info.class_name} {self._info.name!r} in {list(self._info.ensembles)}>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, SpreadHandle) and (other.name, other._info.parts) == (self.name, self._info.parts)
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def __getitem__(self, key: str | int) -> Handle[Any]:
+        return self._part_with(key)[key]
+
+    @property
+    @override
+    def contains(self) -> Any:
+        return _SpreadContains(self, {})
+
+    @property
+    @override
+    def configure(self) -> Any:
+        return _SpreadConfigure(self, {})
+
+    def _part_with(self, key: str | int) -> _FamilyHandle:
+        return self._part(part_of(subscript_of(key), len(self._info.ensembles)))
+
+    def _part(self, index: int) -> _FamilyHandle:
+        """Return the handle of one part, as if that were a whole family."""
+        if not self._info.parts or self._ensemble_name not in self._info.ensembles:
+            self.concoord_link()
+        ensemble, family_id = self._info.parts[index]
+        info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), parts=())
+        return _FamilyHandle(self._info.ensembles[index], ensemble, info)
+
+    @override
+    def concoord_parts(self) -> dict[str, _FamilyHandle]:
+        """This handle's own part comes last, so that its name leads to the others until they are deleted."""
+        parts = {name: self._part(index) for index, name in enumerate(self._info.ensembles)}
+        own = parts.pop(self._ensemble_name)
+        return {**parts, self._ensemble_name: own}
+
+    def concoord_link(self) -> None:
+        """Find all parts, and tell each of them. Raises ConfigurationError if one is missing or has another list."""
+        name, ensembles, found = self.name or "", self._info.ensembles, {}
+        if self._ensemble_name not in ensembles:
+            raise ConfigurationError(f"{self!r} was found in {self._ensemble_name!r}, a copy that has only some keys.")
+        for each in ensembles:
+            with contextlib.suppress(NoSuchObject):
+                found[each] = ask(each, Lookup(name))
+            if each not in found or found[each][1].ensembles != ensembles:
+                raise ConfigurationError(
+                    f"{self!r} is not complete: the ensemble {each!r} lacks it. Create it with keyed(), restore it "
+                    f"there, or remove what there is with concoord.delete({name!r}, ensemble=...)."
+                )
+        parts = tuple((attachment.plan.ensemble, info.object_id) for attachment, info in found.values())
+        for attachment, info in found.values():
+            attachment.client.call(LinkParts(info.object_id, parts))
+        self._info = replace(self._info, parts=parts)
+
+
+class _SpreadMethod(NamedTuple):
+    """A method of a family in several ensembles, with the options that were chosen for it."""
+
+    family: SpreadHandle
+    chosen: dict[str, Any]
+
+    def options(self, **options: Any) -> Self:
+        return type(self)(self.family, self.chosen | options)
+
+
+class _SpreadContains(_SpreadMethod):
+    def __call__(self, key: Any) -> bool:
+        return self._method(resolved((key,), {})[0][0])(key)
+
+    async def aio(self, key: Any) -> bool:
+        return await self._method((await resolved_async((key,), {}))[0][0]).aio(key)
+
+    def remote(self, key: Any) -> ray.ObjectRef[bool]:
+        return self._method(resolved((key,), {})[0][0]).remote(key)
+
+    def _method(self, key: str | int) -> Method[[Any], bool]:
+        return self.family._part_with(key).contains.options(**self.chosen)
+
+
+class _SpreadConfigure(_SpreadMethod):
+    def __call__(self, /, *args: Any, **kwargs: Any) -> None:
+        (args, kwargs), ensembles = resolved(args, kwargs), self.family.concoord_info().ensembles
+        used: list[Any] = []
+        sent_arguments(0, (), args, kwargs, used)
+        for name in ensembles:
+            check_ensemble(used, name)
+        progress = PartsReached(f"configure() of {self.family.name!r}", ensembles)
+        for name, part in self.family.concoord_parts().items():
+            with progress.step(name):
+                part.configure.options(**self.chosen)(*args, **kwargs)
+        progress.check()
+
+    async def aio(self, /, *args: Any, **kwargs: Any) -> None:
+        await asyncio.to_thread(self.__call__, *args, **kwargs)
+
+    def remote(self, /, *_: Any, **__: Any) -> NoReturn:
+        raise TypeError(
+            "configure() makes a call in each ensemble, so it has no single ref: call it, or await its aio."
+        )
 
 
 def _for_key(family: ObjectInfo, subscript: str) -> ObjectInfo:

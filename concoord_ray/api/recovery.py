@@ -28,7 +28,7 @@ import msgspec
 import ray
 
 from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, or_default, resume, status
-from concoord_ray.api.handle import Handle
+from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
@@ -269,7 +269,11 @@ def restore(
         saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
     with step(progress, "Adding the object"):
         info = client.call(_reinstatement(saved, name, to, plan))
-        return resume(Handle(plan.name, plan.ensemble, info))
+        handle = resume(Handle(plan.name, plan.ensemble, info))
+    if isinstance(handle, SpreadHandle):  # The other parts must learn its new id.
+        with suppress(ConfigurationError):  # They may have yet to be restored. Until then the handle raises this.
+            handle.concoord_link()
+    return handle
 
 
 def _current_run(plan: Plan) -> Run:

@@ -8,6 +8,7 @@
 - ``blocks``: ``with`` statements. ``block_context``: the blocks that a task or thread belongs to.
 - ``watch``: the iterator over an object's changes.
 - ``listings``: reads the lists of objects and holders, page by page.
+- ``parts``: tells how far an operation has got on a family in several ensembles.
 - ``call_sites``: finds the line of the user's code that makes a call.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 

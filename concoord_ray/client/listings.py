@@ -6,6 +6,7 @@ The pages go by object id. So an object that exists all the time is listed once,
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from concoord_ray.client.client import Client
+from concoord_ray.client.parts import PartsReached
 from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
 from concoord_ray.protocol.families import key_of
 from concoord_ray.runtime.typed import Keys
@@ -38,28 +40,45 @@ def _page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], L
 
 
 class KeyIterator(Keys):
-    """The result of a family's ``keys()``. After an error it goes on where it was."""
+    """The result of a family's ``keys()``. If an ensemble cannot be reached, it raises after the keys of the others."""
 
-    def __init__(self, client: Callable[[], Client], family_id: int) -> None:
-        self._client = client
-        self._command: ListObjects | None = ListObjects(family=family_id)
+    def __init__(self, what: str, parts: dict[str, tuple[Callable[[], Client], int]]) -> None:
+        """``parts`` has, by the name of each ensemble, a function that returns its client, and the family's id."""
+        self._parts = deque((name, client, ListObjects(family=family)) for name, (client, family) in parts.items())
+        self._progress = PartsReached(what, tuple(parts))
         self._found: deque[tuple[int, str]] = deque()
 
     def __next__(self) -> str | int:
-        while not self._found:
-            if self._command is None:
-                raise StopIteration
-            found, self._command = _page(self._command, self._client().call(self._command, readonly=True))
-            self._found += found
-        return key_of(self._found.popleft()[1])
+        while self._parts and not self._found:
+            with self._reading() as (client, command):
+                self._add(client().call(command, readonly=True))
+        return self._take(StopIteration)
 
     async def __anext__(self) -> str | int:
-        while not self._found:
-            if self._command is None:
-                raise StopAsyncIteration
-            found, self._command = _page(self._command, await self._client().call_async(self._command, readonly=True))
-            self._found += found
-        return next(self)
+        while self._parts and not self._found:
+            with self._reading() as (client, command):
+                self._add(await client().call_async(command, readonly=True))
+        return self._take(StopAsyncIteration)
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[tuple[Callable[[], Client], ListObjects]]:
+        name, client, command = part = self._parts[0]
+        with self._progress.step(name):
+            yield client, command
+        self._parts.remove(part)
+
+    def _add(self, result: bytes) -> None:
+        name, client, command = self._parts[0]
+        found, following = _page(command, result)
+        self._found += found
+        if following is not None:
+            self._parts.insert(1, (name, client, following))
+
+    def _take(self, end: type[Exception]) -> str | int:
+        if not self._found:
+            self._progress.check()
+            raise end
+        return key_of(self._found.popleft()[1])
 
 
 def all_uses(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:

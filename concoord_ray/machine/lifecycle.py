@@ -8,7 +8,14 @@ from itertools import chain
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import NoSuchObject, ObjectExists, ObjectHeld, Overloaded, ProtocolViolation
+from concoord_ray.errors import (
+    ConfigurationError,
+    NoSuchObject,
+    ObjectExists,
+    ObjectHeld,
+    Overloaded,
+    ProtocolViolation,
+)
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.checkpoints import note_run
@@ -24,6 +31,7 @@ from concoord_ray.protocol.commands import (
     FaultKind,
     Keep,
     Keeping,
+    LinkParts,
     ObjectInfo,
     Outcome,
     Reinstate,
@@ -82,6 +90,13 @@ class Lifecycle:
         self._fail_waiters(waiters, "The object was constructed again while this call waited in it.")
         self._collect((unused_id,))
         return value(None)
+
+    def link_parts(self, command: LinkParts) -> Answer:
+        """Record where the other parts of a family are."""
+        if (record := self._calls.state.objects.record(command.object_id)) is None:
+            return no_such_id(command.object_id)
+        record.info = replace(record.info, parts=command.parts)
+        return value(record.info)
 
     def upgrade(self, command: Upgrade) -> Answer:
         """Give an object another class, and end its quarantine if it has one. A family is upgraded with its keys."""
@@ -237,6 +252,14 @@ class Lifecycle:
         if existing.is_family != command.is_family:
             what = "a family, made by keyed()" if existing.is_family else "one object, not a family"
             return refuse(ObjectExists(f"{command.name!r} exists, and is {what}. Use another name."))
+        if existing.ensembles != command.ensembles:
+            theirs, ours = (list(each.ensembles) or "one ensemble" for each in (existing, command))
+            text = (
+                f"The family {command.name!r} was created for {theirs}, and is asked for with {ours}. Its list of "
+                f"ensembles cannot be changed, since a key would then have two objects. Give the same ensemble=, in "
+                f"the same order, or use another name."
+            )
+            return refuse(ConfigurationError(text))
         if not command.get_if_exists:
             text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
             return refuse(ObjectExists(text))

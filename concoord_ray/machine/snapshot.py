@@ -69,6 +69,8 @@ class _StoredObject(msgspec.Struct, array_like=True):
     suspension: Suspension | None = None
     family: int = 0
     subscript: str = ""
+    ensembles: tuple[str, ...] = ()
+    parts: tuple[tuple[str, int], ...] = ()
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -186,7 +188,7 @@ def imported(data: bytes, first_id: int, former_id: int, name: str) -> list[Grou
         for each in stored.objects:
             each.family, each.subscript = (all_ids[former_id], each.subscript) if each.family == former_id else (0, "")
             each.name = keyed_name(name, each.subscript) if each.subscript else name if each.id == former_id else None
-            each.id = new_ids[each.id]
+            each.id, each.parts = new_ids[each.id], ()
         stored.frozen = stored.frozen.replaced(partial(_renumbered, new_ids))
         stored.frozen.new_ids, stored.frozen.grants, stored.unreached = new_ids, [], ()
         groups.append(_group(stored, ChunkedBytes.of(pickled), found.interfaces, library))
@@ -280,6 +282,7 @@ class _Draft:
             self.interfaces.append((info.class_name, info.methods, info.about))
         stored = _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
         stored.family, stored.subscript = info.family, info.subscript
+        stored.ensembles, stored.parts = info.ensembles, info.parts
         return stored
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
@@ -335,9 +338,8 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
     group = Group({}, {}, codes, stored.installed, data, stored.gap, frozen, stored.until_search, stored.unreached)
     for each in stored.objects:
         class_name, methods, about = interfaces[each.interface]
-        info = ObjectInfo(
-            each.id, each.name, class_name, methods, each.given, about, each.version, each.family, each.subscript
-        )
+        of_family = each.family, each.subscript, each.ensembles, each.parts
+        info = ObjectInfo(each.id, each.name, class_name, methods, each.given, about, each.version, *of_family)
         if each.code is None:
             group.deleted[each.id] = Deleted.of(info)
         else:

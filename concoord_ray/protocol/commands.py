@@ -356,6 +356,15 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     family_keys: tuple[FamilyKey, ...] = ()
     #: For a family: the time without a call after which the object for a key is deleted.
     idle_ttl_s: float | None = None
+    #: Becomes ``ObjectInfo.ensembles``. An existing family of this name must have the same.
+    ensembles: tuple[str, ...] = ()
+
+
+class LinkParts(_Command, frozen=True, array_like=True, tag=43):
+    """Set ``ObjectInfo.parts`` of a family, once all its ensembles have it. The result is the new ``ObjectInfo``."""
+
+    object_id: int
+    parts: tuple[tuple[str, int], ...]
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
@@ -640,6 +649,7 @@ Command = Union[
     SetLease,
     ExpireSession,
     Create,
+    LinkParts,
     Upgrade,
     Delete,
     Call,
@@ -666,7 +676,7 @@ Command = Union[
 ]
 
 
-@stored("ObjectInfo", version=2)
+@stored("ObjectInfo", version=3)
 class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     """An object's description for its handles."""
 
@@ -683,6 +693,11 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     family: int = 0
     #: The subscript of the object's key in its family; empty for the family itself.
     subscript: str = ""
+    #: For a family that spreads over several ensembles: their names. Each has a *part*, a family with some of the keys.
+    ensembles: tuple[str, ...] = ()
+    #: The ensemble's id and the family's id for each part. While this is empty, not all parts are known to exist, and
+    #: no key may be called: a process with another list may yet take the name in one of these ensembles.
+    parts: tuple[tuple[str, int], ...] = ()
 
     @property
     def is_family(self) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import operator
 import re
+import zlib
 from typing import Any
 
 #: The id of a family and the subscript of one of its keys. Unlike an id, it stays valid while the key has no object.
@@ -34,6 +35,11 @@ def subscript_of(key: Any) -> str:
 def key_of(subscript: str) -> str | int:
     """Return the key that has this subscript."""
     return subscript[1:-1] if subscript.startswith("'") else int(subscript)
+
+
+def part_of(subscript: str, count: int) -> int:
+    """Return which of a family's ``count`` ensembles has a key. Stored keys depend on this, so it must never change."""
+    return zlib.crc32(subscript.encode()) % count
 
 
 def keyed_name(family_name: str | None, subscript: str) -> str:

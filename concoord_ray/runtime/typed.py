@@ -9,7 +9,7 @@ defines protocols that stand for the classes ``Method`` and ``ReplicatedClass`` 
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 from typing_extensions import Self, Unpack
@@ -42,8 +42,8 @@ class Options(TypedDict, total=False):
     get_if_exists: bool
     #: "detached" keeps even an object without a name until it is deleted.
     lifetime: Literal["detached", "non_detached"] | None
-    #: The name of the ensemble that keeps the object.
-    ensemble: str | None
+    #: The name of the ensemble that keeps the object. ``keyed()`` also takes a list, and spreads the keys over these.
+    ensemble: str | Sequence[str] | None
     #: For ``keyed()``: the object for a key is deleted when it has had no call for this many seconds.
     idle_ttl: float | None
 

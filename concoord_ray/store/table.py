@@ -270,7 +270,7 @@ class ObjectTable:
         methods, about = code.interface_of(command.methods, command.about)
         family = object_id if command.is_family else 0
         info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about, family=family)
-        return self._enter(Record(info, code, group))
+        return self._enter(Record(msgspec.structs.replace(info, ensembles=command.ensembles), code, group))
 
     def _enter(self, record: Record) -> Record:
         info = record.info
@@ -516,7 +516,9 @@ class ObjectTable:
         if group is None:
             group = Group({}, {}, tuple(map(self.library.retain, family.group.codes)), family.group.installed)
         name = keyed_name(family.info.name, subscript)
-        info = msgspec.structs.replace(family.info, object_id=object_id, name=name, subscript=subscript)
+        info = msgspec.structs.replace(
+            family.info, object_id=object_id, name=name, subscript=subscript, ensembles=(), parts=()
+        )
         return self._enter(Record(info, family.code, group, past_classes=family.past_classes))
 
     # Guards.

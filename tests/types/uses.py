@@ -83,6 +83,7 @@ async def families() -> None:
     Account.options(name="accounts").keyed("100")  # type: ignore[arg-type]
     accounts[1.5]  # type: ignore[index]
 
+    assert_type(concoord.Lock.options(name="all", ensemble=["a", "b"]).keyed()[1], concoord.Lock)
     sessions = Account.options(name="sessions", idle_ttl=1800).keyed(0)
     assert_type("a" in sessions and await sessions.contains.aio(1), bool)
     assert_type(next(sessions.keys()), str | int)

@@ -1,0 +1,126 @@
+"""A family in several ensembles has one object for each key, whatever lists its processes give."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.testing import LocalEnsemble
+
+pytestmark = pytest.mark.usefixtures("concoord_local")
+
+#: Some keys of each ensemble. Stored families depend on this choice.
+KEYS = {"a": [7, 9], "b": [5, 6], "c": [0, 1]}
+
+
+def counters(ensemble: Any = ("a", "b", "c")) -> Any:
+    return concoord.Counter.options(name="all", ensemble=ensemble).keyed()
+
+
+@contextmanager
+def down(name: str) -> Iterator[None]:
+    client, lost = attachment_to(name).client, concoord.QuorumLost("no leader")
+    with patch.object(client, "call", side_effect=lost), patch.object(client, "call_async", side_effect=lost):
+        yield
+
+
+def test_each_process_finds_a_key_in_the_same_ensemble(concoord_local: LocalEnsemble) -> None:
+    async def listed() -> set[Any]:
+        await family.configure.aio(10)
+        return {key async for key in family.keys() if await family.contains.aio(key)}  # noqa: SIM118
+
+    family, keys = counters(), [key for each in KEYS.values() for key in each]
+    concoord_local.restart()
+    same = [counters(), pickle.loads(pickle.dumps(family)), *(concoord.get("all", ensemble=each) for each in KEYS)]
+    assert [[each[key].increment() for each in same] for key in keys] == [[1, 2, 3, 4, 5]] * 6
+    assert {name: concoord.list_objects(ensemble=name)[1:] for name in KEYS} == {
+        name: [f"all[{key}]" for key in own] for name, own in KEYS.items()
+    }
+    assert (asyncio.run(listed()), {*same}) == ({*keys}, {family})
+    assert (5 in family, ray.get(family.contains.options(timeout=9).remote(ray.put(4)))) == (True, False)
+    assert {family[key].getvalue() for key in range(20, 30)} == {10}
+
+
+@pytest.mark.parametrize("other", ["b", ["b"], ["a", "b"], ["b", "a", "c"], ["d", "c"], ["0", "c"]], ids=str)
+@pytest.mark.parametrize("is_first", [True, False])
+def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> None:
+    first, second = (other, [*KEYS]) if is_first else ([*KEYS], other)
+    counters(first)
+    for race in (patch("concoord_ray.api.decorator._find_complete", return_value=None), nullcontext()):
+        with race, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
+            counters(second)
+    if other == ["0", "c"]:
+        left_in = "a" if is_first else "0"
+        with pytest.raises(concoord.ConfigurationError, match="not complete"):
+            concoord.get("all", ensemble=left_in)[1]  # type: ignore[index]
+        concoord.delete("all", ensemble=left_in)
+    assert counters(first)[1].increment() == 1
+
+
+def test_the_loss_of_an_ensemble_stops_only_its_keys() -> None:
+    with down("c"), pytest.raises(concoord.QuorumLost):
+        counters()
+    counters()[7].increment()
+    with down("b"), down("c"):
+        assert counters()[7].increment() == 2
+    with down("a"):
+        assert counters()[5].increment() == 1
+    concoord.shutdown("c")
+    concoord.init("c")
+    assert [counters()[key].increment() for key in (0, 7)] == [1, 3]
+
+
+def test_an_operation_on_all_parts_says_how_far_it_got_and_a_repeat_completes_it() -> None:
+    class Doubling(concoord.Counter):
+        def double(self) -> int:
+            return self.increment(self._value)
+
+    def migrate(counter: Any) -> None:
+        counter._value += 100
+
+    family = counters()
+    for key in (0, 7, 5):
+        family[key].increment()
+    for operation in (
+        lambda: list(family.keys()),
+        lambda: family.configure(3),
+        lambda: concoord.upgrade(family, Doubling, migrate),
+    ):
+        with down("b"), pytest.raises(concoord.QuorumLost, match=r"ensembles \['a', 'c'\], but not \['b'\]"):
+            operation()
+        operation()
+    assert family.concoord_info().version == 2
+    assert [family[key].double() for key in (0, 7, 5, 1, 9, 6)] == [202] * 3 + [6] * 3
+    with down("b"), pytest.raises(concoord.QuorumLost, match=r"ensembles \['c'\], but not \['a', 'b'\]"):
+        concoord.delete("all", ensemble="a")
+    concoord.delete("all", ensemble="a")
+    assert [concoord.list_objects(ensemble=each) for each in KEYS] == [[]] * 3
+
+
+def test_mistakes_are_refused_and_change_nothing() -> None:
+    locks, family = concoord.Lock.options(name="locks", ensemble=[*KEYS]).keyed(), counters()
+    mistakes: list[tuple[Any, type[Exception], str]] = [
+        (concoord.MultiLock([locks[7], locks[5]]).acquire, ValueError, "another ensemble"),
+        (lambda: family.configure(locks[7]), ValueError, "another ensemble"),
+        (lambda: family.configure("1"), TypeError, "value"),
+        (lambda: family.configure.remote(1), TypeError, "each ensemble"),
+        (concoord.Lock.options(ensemble=[*KEYS]).remote, concoord.ConfigurationError, "keyed"),
+        *(
+            (lambda bad=bad: counters(bad), concoord.ConfigurationError, "give|use")
+            for bad in ([], ["a", "a"], {*KEYS}, [1])
+        ),
+    ]
+    for mistake, kind, text in mistakes:
+        with pytest.raises(kind, match=text):
+            mistake()
+    with concoord.MultiLock([locks[7], locks[9]]):
+        assert [family[key].getvalue() for key in (0, 7, 5)] == [0] * 3
