@@ -5,7 +5,8 @@ this, and it shows only later, on another machine, as a divergence. So ``check``
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets, Ray, and strings that contain memory
-addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, changes of globals.
+addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, changes of globals
+and of a library's settings.
 Printing and logging are allowed, since they change no state. So are the time and random numbers, which the executor
 takes from the log (``executor.sandbox``).
 
@@ -18,6 +19,7 @@ that run in the caller's process, nor installed packages other than the class's 
 from __future__ import annotations
 
 import builtins
+import decimal
 import dis
 import functools
 import inspect
@@ -59,6 +61,8 @@ _LAZY = ("concoord_ray", "concurrent.futures")
 _ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
 #: Functions that print or log a message.
 _WRITERS = frozenset({"print", "debug", "info", "warning", "error", "exception", "critical", "log"})
+#: How libraries name a function that changes the whole process, such as ``seterr``, ``set_option`` or ``manual_seed``.
+_SETTER = re.compile(r"set(?!attr|item)|(use|enable|disable)(_|$)|(.*_)?seed$")
 
 
 class NondeterminismWarning(UserWarning):
@@ -155,6 +159,13 @@ _AWAITS = Rule("awaits, and replicated methods have no event loop",
 _NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
 _REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
 _SHARED = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
+_SETTING = Rule("changes a setting of its process, which later calls and snapshots do not keep",
+                "use it in a with block in each method that needs it, as in 'with decimal.localcontext()'; for random "
+                "numbers, keep a seeded generator in an attribute", is_sure=False)
+_DECIMALS = Rule("computes with the default context of decimal, and not with the one that this process has set",
+                 "put 'with decimal.localcontext(...)' around the computation", is_sure=False)
+_ALIAS = Rule("lets an object share its attributes with a dict, which a snapshot would turn into two copies",
+              "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
 _ORDER = Rule("depends on the order of a set, which differs between replicas",
               "use sorted(...), or a dict for a set", is_sure=False)
 # fmt: on
@@ -288,6 +299,8 @@ class _Value(NamedTuple):
     obj: Any = None
     cls: type | None = None
     attribute: str | None = None
+    #: Whether it is a library's function, or what that returns for the whole process, as ``decimal.getcontext()`` does.
+    is_of_library: bool = False
 
     @property
     def kind(self) -> type | None:
@@ -405,31 +418,41 @@ class _Function:
             self._note("await", _AWAITS)
         elif op == "STORE_GLOBAL":
             self._note(f"global {name}", _SHARED)
-        elif op == "STORE_ATTR" and top.obj is not None:
-            self._note(f"{top.name}.{name} = ...", _SHARED)
+        elif op == "STORE_SUBSCR" and stack[-2].is_of_library and stack[-2].obj is not os.environ:
+            self._note(f"{stack[-2].name}[...] = ...", _SETTING)
+        elif (op, name) == ("STORE_ATTR", "__dict__") and top.cls is not None:
+            if stack[-2].cls is top.cls or hasattr(top.cls, stack[-2].name):  # The object itself, or a class attribute.
+                self._note("__dict__ = ...", _ALIAS)
+        elif op == "STORE_ATTR" and (top.obj is not None or top.is_of_library):
+            self._note(f"{top.name}.{name} = ...", _SETTING if top.obj is None else _SHARED)
         elif op == "STORE_ATTR" and top.cls is not None and stack[-2].attribute != f"{top.cls.__qualname__}.{name}":
             attribute = f"{top.cls.__qualname__}.{name}"
             self._scan.are_sets[attribute] = stack[-2].is_set and self._scan.are_sets.get(attribute, True)
         return None
 
-    def _use(self, name: str, obj: Any, cls: type | None = None) -> _Value:
+    def _use(self, name: str, obj: Any, cls: type | None = None, *, is_imported: bool = False) -> _Value:
         """Return the ``_Value`` for a name. If ``obj`` is a function, assume that it is called, and check it too."""
         if obj is os.environ and (rule := _bans(len(sys.modules))[id(obj)][0]):
             self._note("os.environ", rule)
+        elif obj is decimal.Decimal and ((now := decimal.getcontext()).prec, now.rounding) != (28, "ROUND_HALF_EVEN"):
+            self._note("Decimal", _DECIMALS)
         elif _is_code(obj):
             self._scan.read(obj, cls)
-        return _Value(name, obj)
+        is_global = isinstance(obj, classmethod) or (cls is None and getattr(obj, "__module__", "") != "logging")
+        is_own = any(map(self._scan.is_users, functions(obj))) if _is_code(obj) else not is_imported
+        return _Value(name, obj, is_of_library=is_global and not is_own)
 
     def _attribute(self, of: _Value, name: str) -> _Value:
         """Return the ``_Value`` of the attribute ``name`` of ``of``. If it is a function or property, check it too."""
         if isinstance(of.obj, ModuleType):
             is_lazy = of.obj.__name__ in _LAZY
-            return self._use(name, getattr(of.obj, name, None) if is_lazy else vars(of.obj).get(name))
+            obj = getattr(of.obj, name, None) if is_lazy else vars(of.obj).get(name)
+            return self._use(name, obj, is_imported=is_installed(vars(of.obj).get("__file__") or ""))
         if name == "pop":
             self._order(of)
         cls = of.obj if isinstance(of.obj, type) else of.kind
-        if cls is None:
-            return _Value(name)
+        if cls is None or (of.is_of_library and not callable(of.obj) and not hasattr(cls, name)):
+            return _Value(name, is_of_library=of.is_of_library)
         mro = cls.__mro__
         if cls is super:
             this, after = (self._known.get(each, _BLANK) for each in ((*self._code.co_varnames, "")[0], "__class__"))
@@ -459,8 +482,14 @@ class _Function:
             self._show(arg)
         elif any(obj is each for each in (list, tuple, iter, enumerate)):
             self._order(arg)
+        elif obj is next and arg.obj is not None:
+            self._note(f"next({arg.name})", _SHARED)
         elif obj is super:
             return callee
+        elif callee.is_of_library and callee.name.startswith("get") and at == len(self._stack) - 1:
+            return _Value(f"{callee.name}()", is_of_library=True)
+        elif callee.is_of_library and _SETTER.match(callee.name) and self._is_for_later_calls(callee.name):
+            self._note(f"{callee.name}()", _SETTING)
         if not isinstance(obj, type):  # Awaiting a user's coroutine is allowed: its own code is checked instead.
             is_read = any(inspect.iscoroutinefunction(each) and self._scan.is_users(each) for each in functions(obj))
             return _Value(cls=CoroutineType) if is_read else _BLANK
@@ -468,6 +497,12 @@ class _Function:
             self._scan.read(static(obj.__mro__, name)[1], obj)
         is_known = str(obj.__module__).partition(".")[0] in sys.stdlib_module_names
         return _Value(cls=obj) if is_known or static(obj.__mro__, "__new__")[0] is object else _BLANK
+
+    def _is_for_later_calls(self, setter: str) -> bool:
+        """Return whether the current call is a statement. A seed in a method that goes on is meant for that method."""
+        rest = [step.opname for step in self._steps[self._at + 1 :]]
+        is_used = "seed" in setter and self._code.co_name != "__init__" and any(op.startswith("CALL") for op in rest)
+        return rest[:1] == ["POP_TOP"] and not is_used
 
     def _is_loop(self) -> bool:
         """Return whether the current GET_ITER instruction starts a ``for`` loop, or a list or dict comprehension."""

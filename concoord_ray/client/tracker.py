@@ -502,7 +502,8 @@ class CallTracker(LeaderClient):
     def _was_refused(self, call: PendingCall, reply: Reply) -> None:
         """Retry a call that has had no effect and may succeed later. End any other refused call."""
         if call.readonly and type(call.command) is Call and is_refused_as(reply, ProtocolViolation):
-            call.readonly, call.entry = False, None  # After an upgrade its method is no longer ``@readonly``.
+            call.readonly, call.entry = False, None  # It has to store something, or an upgrade has changed its method.
+            call.command = msgspec.structs.replace(call.command, was_read=True)
             self._send(call)
             return
         may_retry = False

@@ -735,6 +735,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
             *_archive_notes(archive),
             *_divergences(reports),
             *_clock_notes(reports.values()),
+            *dict.fromkeys(text for report in reports.values() for text in report.pickling_warnings),
         ),
         load=load,
         archive_lag_s=None if archive is None else archive.lag_s,

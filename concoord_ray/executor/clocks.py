@@ -1,9 +1,9 @@
 """The functions of ``time`` and ``datetime``, as replicated code sees them.
 
 The wall clock is that of ``concoord.now()``, and the monotonic clocks are ensemble time. Both stand still during a
-call. The local time zone is UTC, since the replicas' machines may be in different zones.
+call, and are later in the next. The local time zone is UTC, since the replicas' machines may be in different zones.
 
-Each replacement takes the call's effects, the real function, and then that function's own arguments.
+Each replacement takes the call, the real function, and then that function's own arguments.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 
 from concoord_ray.executor.askers import asker
 from concoord_ray.executor.patches import Assignment, Patch, Redirect
-from concoord_ray.runtime.context import Effects
+from concoord_ray.runtime.context import CallContext
 
 #: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.
 _UPTIME_NS = 10**15
@@ -27,35 +27,35 @@ _UTC = timezone.utc
 _from_timestamp = vars(datetime)["fromtimestamp"]
 
 
-def _in_utc(effects: Effects, seconds: float | None) -> time.struct_time:
-    return time.gmtime(effects.wall_ns / 1e9 if seconds is None else seconds)
+def _in_utc(call: CallContext, seconds: float | None) -> time.struct_time:
+    return time.gmtime(call.wall_ns / 1e9 if seconds is None else seconds)
 
 
-def _gmtime(effects: Effects, real: Any, seconds: float | None = None, /) -> Any:
-    return real(effects.wall_ns / 1e9 if seconds is None else seconds)
+def _gmtime(call: CallContext, real: Any, seconds: float | None = None, /) -> Any:
+    return real(call.wall_ns / 1e9 if seconds is None else seconds)
 
 
 _TIME: dict[str, Callable[..., Any]] = {
-    "time": lambda effects, _: effects.wall_ns / 1e9,
-    "time_ns": lambda effects, _: effects.wall_ns,
-    **dict.fromkeys(("monotonic", "perf_counter"), lambda effects, _: (effects.time_ns + _UPTIME_NS) / 1e9),
-    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda effects, _: effects.time_ns + _UPTIME_NS),
+    "time": lambda call, _: call.wall_ns / 1e9,
+    "time_ns": lambda call, _: call.wall_ns,
+    **dict.fromkeys(("monotonic", "perf_counter"), lambda call, _: (call.monotonic_ns + _UPTIME_NS) / 1e9),
+    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda call, _: call.monotonic_ns + _UPTIME_NS),
     "gmtime": _gmtime,
-    "localtime": lambda effects, _, seconds=None: _in_utc(effects, seconds),
-    "ctime": lambda effects, _, seconds=None: time.asctime(_in_utc(effects, seconds)),
-    "asctime": lambda effects, real, fields=None: real(fields or _in_utc(effects, None)),
-    "strftime": lambda effects, real, form, fields=None: real(form, fields or _in_utc(effects, None)),
-    "mktime": lambda _effects, _, fields: float(calendar.timegm(fields)),
+    "localtime": lambda call, _, seconds=None: _in_utc(call, seconds),
+    "ctime": lambda call, _, seconds=None: time.asctime(_in_utc(call, seconds)),
+    "asctime": lambda call, real, fields=None: real(fields or _in_utc(call, None)),
+    "strftime": lambda call, real, form, fields=None: real(form, fields or _in_utc(call, None)),
+    "mktime": lambda _call, _, fields: float(calendar.timegm(fields)),
 }
 
 
-def _fromtimestamp(_effects: Effects, _: Any, cls: type[datetime], timestamp: float, tz: tzinfo | None = None) -> Any:
+def _fromtimestamp(_call: CallContext, _: Any, cls: type[datetime], timestamp: float, tz: tzinfo | None = None) -> Any:
     moment = _from_timestamp(cls, timestamp, _UTC if tz is None else tz)
     return moment.replace(tzinfo=None) if tz is None else moment
 
 
-def _now(effects: Effects, real: Any, cls: type[datetime], tz: tzinfo | None = None) -> Any:
-    return _fromtimestamp(effects, real, cls, effects.wall_ns // 1000 / 1e6, tz)
+def _now(call: CallContext, real: Any, cls: type[datetime], tz: tzinfo | None = None) -> Any:
+    return _fromtimestamp(call, real, cls, call.wall_ns // 1000 / 1e6, tz)
 
 
 def _aware(moment: datetime) -> datetime:
@@ -69,8 +69,8 @@ _METHODS: dict[tuple[type, str], Callable[..., Any]] = {
     (datetime, "fromtimestamp"): _fromtimestamp,
     (datetime, "timestamp"): lambda _, real, moment: real(_aware(moment)),
     (datetime, "astimezone"): lambda _, real, moment, tz=None: real(_aware(moment), _UTC if tz is None else tz),
-    (date, "today"): lambda effects, _, cls: cls.fromtimestamp(effects.wall_ns // 1000 / 1e6),
-    (date, "fromtimestamp"): lambda _effects, _, cls, timestamp: cls(*time.gmtime(timestamp)[:3]),
+    (date, "today"): lambda call, _, cls: cls.fromtimestamp(call.wall_ns // 1000 / 1e6),
+    (date, "fromtimestamp"): lambda _call, _, cls, timestamp: cls(*time.gmtime(timestamp)[:3]),
 }
 _REAL = {(cls, name): vars(cls)[name] for cls, name in _METHODS}
 
@@ -80,7 +80,7 @@ def _choosing(replacement: Callable[..., Any]) -> Callable[..., Any]:
 
     def choose(real: Any, /, *args: Any, **kwargs: Any) -> Any:
         call, _ = asker()
-        return real(*args, **kwargs) if call is None else replacement(call.effects, real, *args, **kwargs)
+        return real(*args, **kwargs) if call is None else replacement(call, real, *args, **kwargs)
 
     return choose
 
@@ -136,4 +136,4 @@ def bound_clock_patch(method: Any) -> Patch:
     """Return the patch for one of the ``bound_clocks``."""
     cls = method.__self__
     replacement = _METHODS[date if method.__name__ == "today" else datetime, method.__name__]
-    return Redirect(method, _choosing(lambda effects, real, *args, **kw: replacement(effects, real, cls, *args, **kw)))
+    return Redirect(method, _choosing(lambda call, real, *args, **kw: replacement(call, real, cls, *args, **kw)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import time
 import traceback
+import warnings
 from collections.abc import Callable
 
 from concoord_ray.config import Config
@@ -12,6 +13,7 @@ from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.freezing import is_frozen
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import OUTSIDE_LOG, Verdict, decode_batch
 from concoord_ray.protocol.jobs import (
@@ -34,6 +36,7 @@ from concoord_ray.runtime.introspection import text_of
 #: Once a job (an ``Execute`` request) has taken this long, it ends after the current slot. The replies so far can then
 #: be sent, and a crash in a later slot does not hold them up.
 _JOB_S = 0.25
+_WARNING_CHARACTERS = 1000
 
 
 class RequestHandler:
@@ -93,10 +96,22 @@ class RequestHandler:
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
         machine = self.machine
         omitted = [*request.faults, *(each for each in request.earlier if is_frozen(machine.calls, each.objects[0]))]
-        data, faults = machine.save(machine.state.stop_sign, omitted)
+        warned: dict[str, str] = {}
+
+        def note(message: Warning | str, _: type[Warning], file: str, line: int, *_more: object) -> None:
+            info = machine.objects.info(MARKER.position().object_id)
+            text = f"A snapshot of {named(info) if info else 'the state'} may be incomplete: {message} ({file}:{line})"
+            warned.setdefault(f"{file}:{line}", text[:_WARNING_CHARACTERS].encode(errors="backslashreplace").decode())
+
+        with warnings.catch_warnings():
+            warnings.simplefilter("always")
+            for about_code in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
+                warnings.simplefilter("ignore", about_code)
+            warnings.showwarning = note  # type: ignore[assignment]
+            data, faults = machine.save(machine.state.stop_sign, omitted)
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
-        respond(Saved(machine.next_slot, omitted, faults))
+        respond(Saved(machine.next_slot, omitted, faults, list(warned.values())))
 
 
 def _fault_of(error: BaseException) -> Verdict:

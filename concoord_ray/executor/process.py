@@ -157,7 +157,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
             if type(request) is Fork:
                 connection = connection.fork()
                 continue
-            if type(request) is Save:
+            if type(request) is Save and request.is_fork:
                 os.nice(_NICENESS)
             handler.handle(request, connection.respond)
     if select.select([0], [], [], _DYING_S)[0]:

@@ -30,7 +30,8 @@ from concoord_ray.errors import (
 from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.pickling.exceptions import error_summary, error_text
-from concoord_ray.pickling.state import named
+from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
+from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     FIRST_EDITION,
     NO_SLOT_AFTER,
@@ -53,6 +54,7 @@ from concoord_ray.protocol.results import Applied, Expiry
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
@@ -99,6 +101,9 @@ _MOST_CROWDED = 1000
 #: The numbers from which ``new_ids`` draws. They have 16 digits, so a float or a JSON reader keeps them exactly.
 _IDS = range(10**15, 9 * 10**15)
 _IDS_PER_TOKEN = 1000
+
+#: How much of a cached result is pickled, to find out whether a snapshot can hold it.
+_TRIED_BYTES = 1 << 16
 
 _ERROR_CHARACTERS = 300
 #: A longer traceback of a timer's callback is cut to its last characters, this many of them.
@@ -497,13 +502,25 @@ class Calls(TableEffects):
                 if self.state.edition > SECOND_EDITION:
                     self.touched[object_id] = None
                 note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2])
+                # The callback must not seem early to the call that has set the timer.
+                self.tick(object_id, max(0, alarm.primitive._lead_ns - self.lead_ns(object_id)))
                 if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
                     self._timer_raised(alarm.primitive, error)
+                self.tick(object_id)
         elif self._may_run(alarm.primitive, "rings"):
             alarm.primitive._rings(alarm)
         growth[object_id] = growth.get(object_id, 0) + self.state.timers.n_set - before - 1
         if growth[object_id] > _MAX_TIMER_GROWTH:
             raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+
+    def tick(self, object_id: int, by_ns: int = TICK_NS) -> None:
+        """Move on the clocks that the code of an object's group reads, around code that has no entry of its own."""
+        leads, first = self.state.group_leads_ns, self._first_of_group(object_id)
+        leads[first] = leads.get(first, 0) + by_ns
+
+    def _first_of_group(self, object_id: int) -> int:
+        group = self.state.objects.group(object_id)
+        return object_id if group is None else next(iter(group.objects))
 
     def _timer_raised(self, timer: Timer, error: Answer) -> None:
         """Record the exception of a timer's callback for ``inspect``, logging and the metrics. No caller gets it."""
@@ -551,6 +568,12 @@ class Calls(TableEffects):
     def wall_ns(self) -> int:
         return self.state.wall_ns
 
+    @override
+    def lead_ns(self, object_id: int) -> int:
+        state = self.state
+        of_group = state.group_leads_ns.get(self._first_of_group(object_id), 0) if state.group_leads_ns else 0
+        return state.lead_ns + of_group if state.edition > SECOND_EDITION else 0
+
     @property
     @override
     def expiry_time_ns(self) -> int:
@@ -566,6 +589,28 @@ class Calls(TableEffects):
     @override
     def inbound(self) -> InboundReferences:
         return self.state.inbound
+
+    @override
+    def may_store(self) -> bool:
+        return self.state.edition > SECOND_EDITION
+
+    @override
+    def caches(self, object_id: int) -> dict[Any, Any]:
+        if (record := self.state.objects.record(object_id)) is None:
+            return {}
+        record.caches = record.caches or {}
+        return record.caches
+
+    @override
+    def can_snapshot(self, value: Any) -> bool:
+        called = self.state.objects.record(current().object_id)
+        try:
+            size_of(value, by_identity([called and called.instance]), _TRIED_BYTES)
+        except Exception as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            return is_too_deep(error)
+        return True
 
     @override
     def changing(self) -> None:

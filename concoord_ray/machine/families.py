@@ -74,6 +74,7 @@ class Families:
             mark(object_id, method, FaultKind.CONSTRUCTOR)
             answer = self._lifecycle.after_constructor(session, context, objects.create_keyed(context, family, key[1]))
             note_run(calls.state, object_id, "__init__")
+            calls.tick(object_id)
             if answer is not None:
                 calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
         return answer or objects[object_id]

@@ -18,6 +18,7 @@ import msgspec
 
 from concoord_ray.machine.reply_digests import ReplyDigests
 from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import FIRST_EDITION, Batch, HandleRef, Outcome, Verdict
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.protocol.owners import Scope
@@ -102,6 +103,10 @@ class _PlainState(msgspec.Struct, kw_only=True):
     kept_until_ns: dict[str, int] = {}
     #: For each family with ``idle_ttl`` that has objects, by its id.
     rounds: dict[int, Rounds] = {}
+    #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and guarded calls have no entry. They
+    #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
+    lead_ns: int = 0
+    group_leads_ns: dict[int, int] = {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True):
@@ -168,6 +173,20 @@ class ReplicatedState(_PlainState, kw_only=True):
     def inbound(self) -> InboundReferences:
         """The references from sessions and timers into groups."""
         return InboundReferences(self.sessions, self.timers, self.grants)
+
+    def set_clocks(self, batch: Batch) -> None:
+        """Move the clocks to the stamps of a batch, and take the time that has passed off the leads."""
+        passed_ns, wall_passed_ns = batch.stamp_ns - self.time_ns, batch.wall_ns - self.wall_ns
+        if passed_ns > 0:
+            self.time_ns = batch.stamp_ns
+        # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
+        if wall_passed_ns > 0 or (wall_passed_ns < -SKEW_NS and self.edition != FIRST_EDITION):
+            self.wall_ns = batch.wall_ns
+        if passed_ns > 0 and wall_passed_ns > 0:
+            left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
+            self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
+            if self.group_leads_ns and left_ns < 0:
+                self.group_leads_ns = {key: ns + left_ns for key, ns in self.group_leads_ns.items() if ns > -left_ns}
 
     def note_holders(self, groups: Iterable[Group]) -> None:
         """Update ``frozen_with_holders``, the list of frozen groups in which a session holds something.

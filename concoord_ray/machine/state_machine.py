@@ -39,7 +39,7 @@ from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.clocks import SKEW_NS, Clocks
+from concoord_ray.protocol.clocks import TICK_NS, Clocks
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
@@ -86,7 +86,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.owners import Owner
 from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
+from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.store.group_data import saving
@@ -198,19 +198,13 @@ class StateMachine:
                 raise Diverged(f"slot {slot} was written by a later release of concoord_ray: install that release.")
             if state.edition == FIRST_EDITION:
                 state.expiry_offset_ns = state.wall_ns - state.time_ns
-            state.edition = batch.edition
+            state.edition, state.lead_ns, state.group_leads_ns = batch.edition, 0, {}
             begin_anew(state)  # Replicas may have restored different snapshots of a release that digests otherwise.
         if batch.entropy:
             state.entropy = batch.entropy
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.
             self._stamped_slot = slot
-            if batch.stamp_ns > state.time_ns:
-                state.time_ns = batch.stamp_ns
-            # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
-            if batch.wall_ns > state.wall_ns or (
-                batch.wall_ns < state.wall_ns - SKEW_NS and state.edition != FIRST_EDITION
-            ):
-                state.wall_ns = batch.wall_ns
+            state.set_clocks(batch)
         recursion_limit = even_stack()
         try:
             if verdicts or batch.verdicts or state.quarantines.pending or state.unreadable:
@@ -220,6 +214,7 @@ class StateMachine:
                     self._run_ready(None)
                 for marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
+                    state.lead_ns += TICK_NS
             if touched := calls.touched:
                 marker.entry = AFTER_ENTRIES
                 self._lifecycle.drop_as_new()
@@ -272,6 +267,7 @@ class StateMachine:
                 quarantines.enforce(at_entry, entry)
                 self._run_ready(None)
             self._apply_entry(entry)
+            state.lead_ns += TICK_NS
             quarantines.end_entry()
         self.calls.marker.entry = AFTER_ENTRIES
         quarantines.enforce([each for each in verdicts if each.entry == AFTER_ENTRIES], None)
@@ -380,8 +376,9 @@ class StateMachine:
             return calls.refusal()
         if command.key is not None:
             return self._keyed_calls.call(session, seq, command, command.key)
-        if command.family_keys and calls.state.objects.is_readonly(command.object_id, command.method):
-            return self._keyed_calls.read(session, seq, command)  # It came through the log to create or keep an object.
+        may_be_read = command.family_keys or command.was_read
+        if may_be_read and calls.state.objects.is_readonly(command.object_id, command.method):
+            return self._keyed_calls.read(session, seq, command)  # It creates or keeps an object, or fills a cache.
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
@@ -401,6 +398,7 @@ class StateMachine:
                 del affected[first]
                 continue
             waiter, method, result = ran
+            self.calls.tick(waiter.object_id)
             session = state.sessions[waiter.session]
             answer = self._finish(session, waiter.seq, waiter.object_id, method, result)
             if answer is not None:
@@ -412,6 +410,7 @@ class StateMachine:
     def _wake(self, waiter: Waiter) -> CallContext:
         calls = self.calls
         calls.unpark(calls.state.sessions[waiter.session], waiter.seq)
+        calls.tick(waiter.object_id)
         return CallContext(calls, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id, waiter.owner)
 
     def _finish(self, session: Session, seq: int, object_id: int, method: str, result: Any) -> Answer | None:
@@ -506,14 +505,18 @@ class StateMachine:
             if not all(map(self._idle_keys.may_read, command.family_keys)):  # The client then sends it through the log.
                 return as_reply(entry, refuse(ProtocolViolation("Only the log creates a key's object, or keeps it.")))
             command = replace(command, object_id=state.objects.target_of(command))
-        effects = ReadOnlyEffects(self.calls, is_in_log=False)
+        effects: ReadOnlyEffects
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
+            effects = ReadEffects(self.calls, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
             try:
                 result = state.objects.call(context, command)
             except MissingCode as error:
                 result = raised(ModuleNotFoundError(str(error)))
+            if effects.needs_log:  # The client then sends it through the log.
+                result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
         else:
+            effects = ReadOnlyEffects(self.calls, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, "", 0)
             result = run(context, answer_read, (state, command))
         if effects.saw_time and self._stamped_slot < since_slot:

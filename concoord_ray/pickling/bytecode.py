@@ -41,6 +41,18 @@ def variables_of(function: FunctionType) -> Variables:
     return Variables({name: namespace[name] for name in sorted(global_names(code)) if name in namespace}, bound)
 
 
+def bind(function: FunctionType, name: str, value: Any) -> None:
+    """Set one of the ``Variables.bound`` of a function."""
+    code, defaults = function.__code__, function.__defaults__ or ()
+    if name in code.co_freevars:
+        (function.__closure__ or ())[code.co_freevars.index(name)].cell_contents = value
+    elif name in (keywords := function.__kwdefaults__ or {}):
+        keywords[name] = value
+    else:
+        at = code.co_varnames.index(name) - code.co_argcount + len(defaults)
+        function.__defaults__ = (*defaults[:at], value, *defaults[at + 1 :])
+
+
 def nested_code(code: CodeType) -> Iterator[CodeType]:
     """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
     yield code

@@ -8,8 +8,8 @@ that is not possible, pickling the array view raises TypeError.
 - **NumPy arrays.** The base array is written once, and is restored as an array that owns its memory and has the same
   strides, so that ``resize`` and ``reshape`` behave as before. An array on other memory, such as a mapped file, is
   written as a copy. It is refused if anything else in the state may change that memory.
-- **PyTorch tensors** keep sharing their storage, and keep their ``grad``, which pickle would drop. A tensor that shares
-  its storage with a NumPy array is refused.
+- **PyTorch tensors** keep sharing their storage, and keep their ``grad`` and hooks, which pickle would drop. An
+  optimizer keeps its hooks too. A tensor that shares its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
 - **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
 - A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences need
@@ -17,8 +17,8 @@ that is not possible, pickling the array view raises TypeError.
 
 This module imports none of those packages. A process that has such an object has already imported its package.
 
-Two kinds of sharing are lost. One is a ``__dict__`` that two objects have in common. The other is the identity of a
-NaN, which matters because ``nan in values`` is true only for the very same NaN object.
+Two kinds of sharing are lost. One is a shared ``__dict__``, of which the decorator warns. The other is the identity of
+a NaN, which matters because ``nan in values`` is true only for the very same NaN object.
 """
 
 from __future__ import annotations
@@ -28,9 +28,12 @@ import bisect
 import ctypes
 import gc
 import pickle
+import re
 import sys
+import warnings
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from types import CellType, MappingProxyType
 from typing import Any, NoReturn
 
@@ -49,11 +52,23 @@ _REFUSED = frozenset(
 )
 
 
+_PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
+#: Classes whose pickles leave out attributes, such as those of a subclass, each with a pattern of the names to skip all
+#: the same: pandas's caches, and the wrapper by which a scheduler checks the order of calls.
+_FORGETFUL = dict.fromkeys(("collections.Counter", "collections.defaultdict", "random.Random"), "__")
+_FORGETFUL |= {"pandas.core.generic.NDFrame": "_", "torch.optim.optimizer.Optimizer": "step$"}
+#: What the pickle of a tensor leaves out.
+_OF_TENSORS = ("grad", "_backward_hooks", "_post_accumulate_grad_hooks")
+_NO_GRAPH = (
+    "This tensor was computed in an earlier call, and a snapshot does not keep the graph that computed it. Call "
+    "backward() in the same call as the forward pass, or store tensor.detach()."
+)
+
+
 def reducers() -> dict[Any, Reducer]:
     """Return the reducers for builtin types that expose another object's contents, such as ``memoryview``, by type."""
     return {
         **dict.fromkeys(_REFUSED, _refuse),
-        CellType: _reduce_cell,
         MappingProxyType: lambda proxy: (MappingProxyType, tuple(gc.get_referents(proxy))),
     }
 
@@ -69,7 +84,7 @@ def _refuse(view: Any) -> NoReturn:
 # Variables of nested functions.
 
 
-def _reduce_cell(cell: CellType) -> Any:
+def reduce_cell(cell: CellType) -> Any:
     """Reduce a closure cell.
 
     Its value is set in a second step, since the value may be a function that uses the cell.
@@ -84,6 +99,28 @@ def _reduce_cell(cell: CellType) -> Any:
 @stored("fill_cell")
 def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
     (cell.cell_contents,) = state
+
+
+# Attributes that pickle would drop.
+
+
+def _reduce_whole(skipped: str, value: Any) -> Any:
+    kept = {name: each for name, each in vars(value).items() if not re.match(skipped, name)}
+    return with_attributes(value.__reduce_ex__(pickle.HIGHEST_PROTOCOL), kept)
+
+
+def with_attributes(reduced: Any, attributes: dict[str, Any]) -> Any:
+    """Return a ``__reduce__`` tuple that also sets these attributes."""
+    make, args, state, items, entries = (*reduced, None, None, None)[:5]
+    return (make, args, (state, attributes), items, entries, _fill_whole) if attributes else reduced
+
+
+@stored("fill_whole")
+def _fill_whole(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
+    if both[0] is not None:
+        made.__setstate__(both[0])
+    for name, value in both[1].items():
+        object.__setattr__(made, name, value)
 
 
 # Arrays, tensors and tables.
@@ -112,6 +149,9 @@ class Memories:
         names = {type_name(base) for base in kind.__mro__}
         if "torch.Tensor" in names:
             return _reduce_tensor
+        pickled_by = type_name(next(base for base in kind.__mro__ if _PICKLING & vars(base).keys()))
+        if pickled_by in _FORGETFUL and kind.__dictoffset__:
+            return partial(_reduce_whole, _FORGETFUL[pickled_by])
         if "torch.storage.TypedStorage" in names:
             return _reduce_typed_storage
         if "torch.storage.UntypedStorage" in names:
@@ -180,7 +220,7 @@ class Memories:
         if storage.device.type != "cpu":
             raise TypeError(f"a tensor on the device {storage.device} cannot be in a snapshot: hold tensor.cpu()")
         self._record_memory(storage, storage.data_ptr(), storage.nbytes())
-        return _storage, (type(storage), pickle.PickleBuffer(_octets(storage)))
+        return _storage, (type(storage), pickle.PickleBuffer(_octets(storage)), _hook_handles().next_id)
 
     def _record_memory(self, owner: Any, first: int, size: int) -> None:
         """Record a range of memory that is pickled as part of the array or tensor storage ``owner``.
@@ -203,16 +243,30 @@ def _is_numpys(kind: type) -> bool:
 
 
 def _reduce_tensor(tensor: Any) -> Any:
-    """Reduce a tensor with its gradient, which one call may compute and a later one may use."""
-    reduced, grad = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL), tensor.grad if tensor.is_leaf else None
+    """Reduce a tensor with its gradient and hooks, which one call may set and a later one may use."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "backward hook")  # It says that the hook is dropped.
+        reduced = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    if not tensor.is_leaf:
+        return (_without_graph, reduced[:2], *reduced[2:])
+    kept = {name: value for name in _OF_TENSORS if (value := getattr(tensor, name, None)) is not None}
     # After an assignment to ``data`` the gradient may not fit any more. PyTorch would refuse it then.
-    if grad is None or len(reduced) > 2 or (grad.shape, grad.dtype) != (tensor.shape, tensor.dtype):
-        return reduced
-    return *reduced, grad, None, None, _set_grad
+    if "grad" in kept and (tensor.grad.shape, tensor.grad.dtype) != (tensor.shape, tensor.dtype):
+        del kept["grad"]
+    return with_attributes(reduced, kept)
+
+
+@stored("without_graph")
+def _without_graph(make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Restore a computed tensor so that ``backward`` fails there. As a leaf it would silently swallow the gradient."""
+    torch = sys.modules["torch"]
+    with torch.enable_grad():
+        return torch._C._functions.DelayedError(_NO_GRAPH, 1)(make(*args))
 
 
 @stored("set_grad")
 def _set_grad(tensor: Any, grad: Any) -> None:
+    """Only the snapshots of release 0.2.0 and earlier call this."""
     tensor.grad = grad
 
 
@@ -224,12 +278,18 @@ def _reduce_typed_storage(storage: Any) -> Any:
     return _typed_storage, (storage._untyped_storage, storage.dtype)
 
 
+def _hook_handles() -> Any:
+    return sys.modules["torch"].utils.hooks.RemovableHandle
+
+
 def _octets(storage: Any) -> memoryview:
     return memoryview((ctypes.c_ubyte * storage.nbytes()).from_address(storage.data_ptr())).cast("B")
 
 
 @stored("storage")
-def _storage(kind: Any, contents: bytearray) -> Any:
+def _storage(kind: Any, contents: bytearray, next_hook: int = 0) -> Any:
+    """PyTorch numbers hooks in each process. A new hook must not get the number of a restored one, and replace it."""
+    _hook_handles().next_id = max(_hook_handles().next_id, next_hook)
     storage = kind(len(contents))
     _octets(storage)[:] = contents
     contents.clear()  # Free the memory now: the unpickler keeps ``contents`` until it finishes.

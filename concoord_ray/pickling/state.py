@@ -3,7 +3,7 @@
 Creating an object fails if a snapshot could not hold it (``check``). If a method later adds something unpicklable, the
 snapshot fails with an error that names the object and the attribute (``failure``).
 
-As with every pickle, a snapshot loses the order of a set, and the traceback, cause and context of an exception. A
+As with every pickle, a snapshot loses the order of a set, and the traceback and context of an exception. A
 user's ``__getstate__`` must change nothing, since not every replica takes snapshots.
 """
 
@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, slot_names, with_own_cells
+from concoord_ray.pickling.cloudpickle_private import REDUCERS, slot_names
 from concoord_ray.pickling.resolving import ClassTable
 from concoord_ray.pickling.shared_memory import Memories, reducers
 from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
@@ -71,6 +71,8 @@ def without_collections() -> Iterator[None]:
 class StatePickler(CodePickler):
     """Pickles replicated state. It is fast enough for a million objects, and preserves the sharing of memory."""
 
+    _is_state = True
+
     def __init__(self, file: Any) -> None:
         # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
         self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers()}
@@ -83,8 +85,6 @@ class StatePickler(CodePickler):
         if kind in self._ordinary:
             return NotImplemented
         reduced = super().reducer_override(obj)
-        if kind is FunctionType and obj.__closure__ and copies_function(reduced):
-            return with_own_cells(reduced, obj)
         if kind not in self.dispatch_table and (reducer := self._memories.reducer_of(kind)) is not None:
             self.dispatch_table[kind] = reducer
         return reduced

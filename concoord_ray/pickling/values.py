@@ -27,7 +27,7 @@ from functools import cached_property
 from operator import attrgetter
 from pkgutil import resolve_name
 from random import SystemRandom
-from types import CodeType, FunctionType, ModuleType, resolve_bases
+from types import CellType, CodeType, FunctionType, ModuleType, resolve_bases
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -50,23 +50,26 @@ from concoord_ray.pickling.cloudpickle_private import (
     reduce_typevar,
     reduce_with_file_name,
     with_bytecode,
+    with_own_cells,
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
 from concoord_ray.pickling.fields import as_instance_of, known_fields
-from concoord_ray.pickling.shared_memory import set_attributes
+from concoord_ray.pickling.shared_memory import reduce_cell, set_attributes, with_attributes
 from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.pickling.versions import (
     HAS_LAZY_ANNOTATIONS,
     OF_ANNOTATIONS,
+    CommandCache,
     LruCache,
+    StateProperty,
     Version,
     found_at,
     goes_by_value,
     is_compiled,
     is_dispatcher,
     name_of,
+    reduce_cache,
     reduce_dispatcher,
-    replicable,
     sent_version,
     set_version,
     used_part,
@@ -139,6 +142,9 @@ class Placeholder(NamedTuple):
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     """The base of our picklers. It sends uninstalled code by value, and refuses what cannot be replicated."""
 
+    #: Whether it pickles replicated state, and not a value for another process.
+    _is_state = False
+
     def __init__(self, file: io.BytesIO | ChunkedBytes) -> None:
         super().__init__(file, _PROTOCOL)
         #: A cache of the types whose instances ``reducer_override`` leaves to ordinary pickling.
@@ -153,9 +159,12 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return NotImplemented
         if issubclass(kind, (type, FunctionType, TypeVar)):
             return self._reduce_code(obj)
-        if issubclass(kind, BaseException) and _needs_rebuilding(kind):
-            cls, args, *state = obj.__reduce_ex__(_PROTOCOL)
-            return rebuild_error, (cls, args), *state
+        if issubclass(kind, BaseException) and (builtin_base(kind) is kind or _needs_rebuilding(kind)):
+            cls, args, *state = reduced = obj.__reduce_ex__(_PROTOCOL)
+            cause = {"__cause__": obj.__cause__} if self._is_state and obj.__cause__ is not None else {}
+            return with_attributes((rebuild_error, (cls, args), *state) if _needs_rebuilding(kind) else reduced, cause)
+        if kind is CellType:
+            return reduce_cell(obj)
         if kind is CodeType:
             return reduce_with_file_name(obj) if has_source(obj) else NotImplemented
         if kind is object:
@@ -166,8 +175,10 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return reduce_member(obj, names)
         if kind is ModuleType and goes_by_value(obj):
             return ModuleType, (obj.__name__,), used_part(obj)
-        if kind is cached_property or (kind is LruCache and goes_by_value(obj)):
-            return replicable(obj).__reduce_ex__(_PROTOCOL)
+        if kind is cached_property:
+            return StateProperty.__reduce__(obj)
+        if kind is CommandCache or (kind is LruCache and goes_by_value(obj)):
+            return reduce_cache(obj, is_state=self._is_state)
         if kind.__name__ in ("ObjectRef", "ReadyRef") and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
             raise TypeError(
                 "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
@@ -210,6 +221,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             _settle_annotations(obj)
         is_typevar = by_value and issubclass(type(obj), TypeVar)
         reduced = reduce_typevar(obj) if is_typevar else super().reducer_override(obj)
+        if type(obj) is FunctionType and obj.__closure__ and copies_function(reduced):
+            return with_own_cells(reduced, obj)
         if not by_value or reduced[0] not in CLASS_ID_POSITION:
             return reduced
         make, args, *rest = reduced

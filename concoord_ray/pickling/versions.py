@@ -13,10 +13,9 @@ and the name of the function in which a class was defined. Replicas treat two cl
 for example two ``namedtuple("Point", "x y")`` of the same module.
 
 This module also replaces the caches and dispatchers of ``functools`` in replicated code. Python's own cannot be
-pickled. They would also make replicas differ: a replica that was just restored has an empty cache, and one that has
-answered a read has a fuller one. So ``lru_cache`` remembers results only for the duration of one command. A command
-stores the value of a ``cached_property`` in the object's state, and a read does not store it. Outside of replicated
-code both work as usual.
+pickled, and would make replicas differ: one that was just restored has an empty cache, and one that has answered a read
+has a fuller one. Nor can the results be left out, since a cached function may make a key, or a dict that calls fill. So
+they are replicated state, and a read that has to store one is executed again as a command.
 """
 
 from __future__ import annotations
@@ -26,10 +25,14 @@ import dataclasses
 import dis
 import enum
 import functools
+import gc
 import hashlib
 import sys
 import sysconfig
+import warnings
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from pathlib import Path
 from types import (
     CellType,
@@ -50,12 +53,14 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, nested_code,
 from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.tracebacks import own_constants
+from concoord_ray.protocol.commands import PLAIN_TYPES, SECOND_EDITION
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
 from concoord_ray.runtime.introspection import annotations_of, identity
 from concoord_ray.runtime.methods import without_additions
 
 LruCache: type = type(functools.lru_cache(len))
+_MISSING = object()
 _dispatcher: Any = functools.singledispatch(len)
 
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
@@ -91,59 +96,116 @@ _copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
 class CommandCache:
-    """``functools.lru_cache`` with a cache that is cleared when the next command is executed."""
+    """``functools.lru_cache`` with results that commands store in the replicated state.
+
+    Results for plain arguments are in ``entries``, and all objects of a class share them, as they share a global. Other
+    arguments, such as ``self``, may be the state of an object. Their results are in the ``Record.caches`` of the object
+    that was called. A result that no snapshot could hold is remembered only until the end of its command.
+    """
+
+    #: A hash of the function and of all that it uses, so that an upgrade keeps the results unless that was edited. It
+    #: is None for a cache that a method has made, and empty for one that was sent by release 0.2.0 or earlier.
+    version: bytes | None = b""
+    __wrapped__: Callable[..., Any]
 
     def __init__(self, function: Callable[..., Any], maxsize: int | None = 128, typed: bool = False) -> None:
         functools.update_wrapper(self, function)
         self._parameters = maxsize, typed
+        self.entries: OrderedDict[Any, Any] = OrderedDict()
         self._cached: Any = None
         self._command: CallContext | None = None
 
     def __reduce__(self) -> Any:
-        return _new_cache, (), {**vars(self), "_cached": None, "_command": None}
+        """Leave out what ``reduce_cache`` adds: it is no part of the version of a class."""
+        state = {name: value for name, value in vars(self).items() if name not in ("entries", "version")}
+        return _new_cache, (), {**state, "_cached": None, "_command": None}
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the function's result, from this command's cache if it is there."""
-        return self._current_cache()(*args, **kwargs)
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the function's result, from the cache if it is there."""
+        call, (maxsize, typed) = executing(), self._parameters
+        key: Any = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args  # As functools makes it.
+        is_shared = _is_plain(key)
+        if call is None or call.effects.edition <= SECOND_EDITION or (self.version == b"" and not is_shared):
+            return self._of_command()(*args, **kwargs)
+        if typed:
+            key += tuple(map(type, (*args, *kwargs.values())))
+        elif len(key) == 1 and type(key[0]) in (int, str):
+            key = key[0]
+        entries = self.entries if is_shared or self.version is None else self._of_object(call)
+        result = entries.get(key, _MISSING)
+        if result is NotImplemented or (result is _MISSING and not call.effects.may_store()):
+            return self._of_command()(*args, **kwargs)
+        if result is _MISSING:
+            result = self.__wrapped__(*args, **kwargs)
+            is_plain = is_shared and type(result) in PLAIN_TYPES
+            if is_plain or call.effects.can_snapshot(key):
+                entries[key] = result if is_plain or call.effects.can_snapshot(result) else self._unstorable(result)
+            if maxsize is not None and len(entries) > maxsize:
+                entries.popitem(last=False)
+        elif call.effects.is_in_log:
+            entries.move_to_end(key)
+        return result
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else MethodType(self, instance)
 
-    def _current_cache(self) -> Any:
+    def _of_object(self, call: CallContext) -> OrderedDict[Any, Any]:
+        return call.effects.caches(call.object_id).setdefault(self.version, OrderedDict())
+
+    def _of_command(self) -> Any:
         command = executing()
         if self._cached is None or command is not self._command:
-            maxsize, typed = self._parameters
-            self._cached, self._command = functools.lru_cache(maxsize, typed)(self.__wrapped__), command  # type: ignore[attr-defined]
+            self._cached, self._command = functools.lru_cache(*self._parameters)(self.__wrapped__), command
         return self._cached
 
+    def _unstorable(self, result: Any) -> Any:
+        """Warn that a result is not kept, and return the entry that says so."""
+        text = (
+            f"This function has a cache, but runs again in every call, since its {type(result).__name__} cannot be "
+            f"pickled. If the result has to stay the same, cache picklable values from which to make it."
+        )
+        for code in islice(_codes_in(self.__wrapped__), 1):
+            warnings.warn_explicit(text, RuntimeWarning, code.co_filename, code.co_firstlineno)
+        return NotImplemented
+
     def cache_info(self) -> Any:
-        """Return the hits, misses and size of this command's cache."""
-        return self._current_cache().cache_info()
+        """Return the size of the cache. Hits and misses are not counted, since most reads run on one replica only."""
+        info, call = self._of_command().cache_info(), executing()
+        return info._replace(currsize=info.currsize + len(self.entries) + len(self._of_object(call) if call else ()))
 
     def cache_parameters(self) -> dict[str, Any]:
         """Return the arguments that were given to ``lru_cache``."""
         return {"maxsize": self._parameters[0], "typed": self._parameters[1]}
 
     def cache_clear(self) -> None:
-        """Forget all results."""
+        """Forget the shared results, and those of the object that was called."""
         self._cached = None
+        if (call := executing()) is not None and call.effects.may_store():
+            self.entries.clear()
+            self._of_object(call).clear()
+
+
+def _is_plain(key: Any) -> bool:
+    return all(map(_is_plain, key)) if type(key) is tuple else type(key) in PLAIN_TYPES or key is ...
 
 
 @stored("new_cache")
 def _new_cache() -> CommandCache:
-    return CommandCache.__new__(CommandCache)
+    cache = CommandCache.__new__(CommandCache)
+    cache.entries = OrderedDict()
+    return cache
 
 
 @stored("StateProperty")
 class StateProperty(functools.cached_property[Any]):
-    """A ``functools.cached_property`` whose value is part of the state: reads compute it without storing it."""
+    """A ``functools.cached_property`` whose value is part of the state, so that only commands store it."""
 
     def __reduce__(self) -> Any:
         return StateProperty, (self.func,), {"attrname": self.attrname}
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        command = executing()
-        if instance is not None and command is not None and isinstance(command.effects, ReadOnlyEffects):
+        effects = None if instance is None or (call := executing()) is None else call.effects
+        if isinstance(effects, ReadOnlyEffects) and not effects.may_store():
             return self.func(instance)
         return super().__get__(instance, owner)
 
@@ -158,6 +220,32 @@ def replicable(member: Any) -> Any:
         made.attrname = member.attrname
         return made
     return member
+
+
+def reduce_cache(given: Any, *, is_state: bool) -> Any:
+    """Return the ``__reduce__`` tuple for an ``lru_cache`` or a ``CommandCache``. Only state keeps its results."""
+    cache = replicable(given)
+    make, args, state = cache.__reduce__()
+    if is_state:
+        state["version"] = cache.version if cache is given else None
+        state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
+    elif type(cache.__wrapped__) is FunctionType:
+        state["version"] = hashlib.blake2b(b"".join(sorted(_Graph(cache.__wrapped__).reached_by(0)))).digest()[:16]
+    return make, args, state
+
+
+def _entries_of(cache: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the keys and results of Python's own ``lru_cache``, which shows them only to the garbage collector.
+
+    If it has a ``maxsize``, it refers to each key and then its result, the oldest first. Else they are in its dict.
+    """
+    parts = gc.get_referents(cache)
+    entries = next(each for each in reversed(parts) if type(each) is dict and each is not vars(cache))
+    if cache.cache_parameters()["maxsize"] is not None:
+        parts = [each for each in parts if type(each) is not type or not each.__name__.startswith("_lru_")]
+        entries = dict(islice(zip(parts[::2], parts[1::2], strict=False), len(entries)))
+    for key, result in entries.items():
+        yield tuple(... if type(each) is object else each for each in key) if type(key) is tuple else key, result
 
 
 def is_dispatcher(function: FunctionType) -> bool:

@@ -4,6 +4,9 @@ Every batch has a reading of two clocks. **Ensemble time** advances at the rate 
 goes back, and stands still while the whole ensemble is stopped. It measures every duration. **Wall time** is what the
 clock of the leader's node shows. Their difference, the **offset**, stays about the same until somebody sets that clock,
 or a replica with another clock takes over. A change of the offset by more than ``SKEW_NS`` is a **jump**.
+
+Users' code expects time to pass between two calls, as in ``self.events[time.time_ns()] = event``. So what it reads has
+a **lead** over the batch's stamps. Each entry adds ``TICK_NS`` to it, and the time until the next batch uses it up.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ from typing import NamedTuple
 
 #: Clocks that differ by no more than this count as the same clock.
 SKEW_NS = 1_000_000_000
+#: The least time between two calls: the resolution of ``datetime``.
+TICK_NS = 1000
 
 
 class Clocks(NamedTuple):

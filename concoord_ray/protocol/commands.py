@@ -430,6 +430,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     family_keys: tuple[FamilyKey, ...] = ()
     #: The ``with`` block of the object that the call belongs to.
     block: BlockId | None = None
+    #: Whether the call was first sent as a read, and has to go through the log after all.
+    was_read: bool = False
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

@@ -70,6 +70,8 @@ class Save(_JobMessage, tag=7):
     faults: list[Verdict]
     #: The faults of earlier snapshots. Their groups are tried again unless they are frozen.
     earlier: list[Verdict]
+    #: Whether the process was forked for this snapshot. Otherwise calls wait for it.
+    is_fork: bool = True
 
 
 class Saved(_JobMessage, tag=8):
@@ -80,6 +82,8 @@ class Saved(_JobMessage, tag=8):
     omitted: list[Verdict]
     #: One for each group that could not be restored from the snapshot, and has yet to be quarantined.
     faults: list[Verdict]
+    #: What libraries have warned of meanwhile, such as a value that their pickles leave out.
+    warnings: list[str] = []
 
 
 class RequestFailed(_JobMessage, tag=9):

@@ -196,6 +196,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     decided_slot: int = 0
     #: Replicas: the highest fencing token in the slots that they have applied.
     last_token: int = 0
+    #: Replicas: what libraries have warned of while their last snapshot was pickled.
+    pickling_warnings: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -125,10 +125,17 @@ class ExecutorProcess:
 
     def is_stopped(self) -> bool:
         """Return whether a signal or a debugger has stopped the process. Always False except on Linux."""
+        return self._state() in (b"T", b"t")
+
+    def is_asleep(self) -> bool:
+        """Return whether the process waits for something other than a CPU or a disk. Always True except on Linux."""
+        return self._state() in (b"S", b"")
+
+    def _state(self) -> bytes:
         try:
-            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2][:1] in (b"T", b"t")
+            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2][:1]
         except OSError:
-            return False
+            return b""
 
     def cause_of_death(self) -> str:
         """Return a text for ``Verdict.cause`` that says how the process died, from its crash report if there is one."""

@@ -371,6 +371,7 @@ class ReplicaRole(ParticipantHandler):
             view=service.replica.view,
             is_leader=service.replica.is_leader,
             applied_slot=service.applied_slot,
+            pickling_warnings=() if self._supervisor is None else self._supervisor.pickling_warnings(),
             executing="" if self._supervisor is None else self._supervisor.executing,
             stuck_slot=None if self._supervisor is None or self._supervisor.is_starting else service.stall.slot,
             load=None if self._supervisor is None else self._supervisor.slow_log.load(),

@@ -7,6 +7,8 @@ So the rollback itself needs no snapshot, no disk and no other replica. Code tha
 (``roles.memory``) is killed, and then treated like code that has crashed.
 
 Snapshots are taken by another fork, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
+But a fork has none of a library's threads, and polars waits for them for ever. Once a fork has got stuck like that, the
+executor takes the snapshots itself. A standby would be stuck too, so a rollback then starts from the last snapshot.
 """
 
 from __future__ import annotations
@@ -51,6 +53,8 @@ logger = logging.getLogger(__name__)
 #: The standby is replaced at this age, which bounds the time of a replay, or when the log since its fork has this size.
 _STANDBY_AGE_S = 1.0
 _STANDBY_LOG_BYTES = 32 << 20
+#: A fork that lacks threads is stuck if it sleeps, and has made no progress in pickling for this long.
+_STUCK_S = 0.3
 #: The limits of one job, which is one ``Execute`` request to the executor.
 _JOB_SLOTS = 512
 _JOB_BYTES = 4 << 20
@@ -132,32 +136,45 @@ class _Watchdog:
 
 
 class _Snapshots:
-    """Takes one snapshot at a time, each in a fork of the executor that is killed afterwards."""
+    """Takes one snapshot at a time, in the executor or in a fork of it, which is killed afterwards."""
 
     def __init__(self, timeout_s: float) -> None:
         #: The function that gets the snapshot. None while no snapshot is wanted.
         self.taken: Taken | None = None
         self.process: ExecutorProcess | None = None
         self.watchdog = _Watchdog(timeout_s)
+        #: What libraries have warned of while the last snapshot was pickled.
+        self.warnings: list[str] = []
+        self._is_fork = True
         self._data = ChunkedBytes()
         #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
         self._faults: list[Verdict] = []
         self._earlier: list[Verdict] = []
 
-    def begin(self, process: ExecutorProcess) -> None:
-        """Ask ``process``, a fork of the executor, to take the snapshot."""
-        self.process = process
+    def begin(self, process: ExecutorProcess, *, is_fork: bool = True) -> None:
+        """Ask ``process`` to take the snapshot."""
+        self.process, self._is_fork = process, is_fork
         self.watchdog.reset()
-        process.send(Save(self._faults, self._earlier))
+        process.send(Save(self._faults, self._earlier, is_fork))
 
-    def receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
-        """Handle a response of the forked process. ``response`` is None if that process has died or hangs."""
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a fork waits for something in the middle of pickling."""
+        at, is_still = self.watchdog.position, self._is_fork and self.watchdog.running_s > _STUCK_S
+        return bool(is_still and at and at.object_id and self.process and self.process.is_asleep())
+
+    def receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> Snapshot | None:
+        """Handle a response of the process, or None if it has died or hangs. Return the snapshot if it is complete."""
         if type(response) is Piece:
             self._data.write(response.data)
         elif type(response) is Saved:
-            self._earlier = response.omitted
+            for text in response.warnings:
+                if text not in self.warnings:
+                    logger.warning(text)
+            self._earlier, self.warnings = response.omitted, response.warnings
             self.watchdog.forgive()
-            self.end(Snapshot(response.slot, self._data, response.faults))
+            self.end(snapshot := Snapshot(response.slot, self._data, response.faults))
+            return snapshot
         elif (fault := response.fault if type(response) is RequestFailed else self.watchdog.blame(process)) is None:
             self.abandon()
         elif not fault.objects or any(each.objects == fault.objects for each in self._faults):
@@ -165,6 +182,7 @@ class _Snapshots:
         else:  # The next attempt leaves this group out.
             self._faults.append(replace(fault, kind=FaultKind.PICKLING))
             self.abandon()
+        return None
 
     def end(self, result: Snapshot | SnapshotFailed) -> None:
         """End the forked process, and pass the snapshot or the error to the ``taken`` callback."""
@@ -175,7 +193,7 @@ class _Snapshots:
 
     def abandon(self) -> None:
         """Kill the forked process. If the snapshot is still wanted, a new fork will take it."""
-        if self.process is not None:
+        if self.process is not None and self._is_fork:
             self.process.kill()
         self.process, self._data = None, ChunkedBytes()
 
@@ -219,6 +237,9 @@ class Supervisor:
         #: When to warn that the executor has ended; None if it has not.
         self._warn_at_s: float | None = None
         self._keeps_garbage = False
+        #: Whether a fork has got stuck for lack of threads. If so, ``_base`` is the snapshot of ``_standby_slot``.
+        self._needs_threads = False
+        self._base: ChunkedBytes | None = None
         self._spawn()
 
     def _spawn(self) -> None:
@@ -234,8 +255,8 @@ class Supervisor:
         self._reloading: _Snapshots | None = None
         #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
-        #: What the executor is working on: a job, a fork (the new process), or a snapshot to restore.
-        self._pending: Execute | ExecutorProcess | ChunkedBytes | None = None
+        #: What the executor is working on: a job, a fork (the new process), or a snapshot to restore or to take.
+        self._pending: Execute | ExecutorProcess | ChunkedBytes | _Snapshots | None = None
 
     # Called by the role.
 
@@ -243,6 +264,10 @@ class Supervisor:
     def is_idle(self) -> bool:
         """Whether no process runs anything that ``tick`` has to watch."""
         return self._pending is None and self._snapshots.taken is None and self._reloading is None
+
+    def pickling_warnings(self) -> tuple[str, ...]:
+        """Return what libraries have warned of while the last snapshot was pickled."""
+        return tuple(self._snapshots.warnings)
 
     def execute(self, decisions: Sequence[Decided], reads: list[Reading]) -> None:
         """Execute the next decided slots, then reads."""
@@ -259,7 +284,7 @@ class Supervisor:
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
         self._log, self._verdicts, self.fault = [], [], None
-        self._restoring, self._skip = snapshot, []
+        self._restoring, self._skip, self._base = snapshot, [], snapshot if self._needs_threads else None
         if is_used:
             self.close()
             self._spawn()
@@ -283,13 +308,18 @@ class Supervisor:
         """
         passed_s, self._ticked_at_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S), now_s
         watchdog = self._watchdog
-        if self._pending is None:
+        if self._pending is None or self._pending is self._snapshots:
             watchdog.reset()
         elif watchdog.must_stop(self._executor, passed_s, limits_memory=self._restoring is None):
             self._receive(self._executor, None)
         for snapshots in (self._snapshots, self._reloading):
             if snapshots and snapshots.process and snapshots.watchdog.must_stop(snapshots.process, passed_s):
                 self._receive(snapshots.process, None)
+        if self._lacks_threads and self._snapshots.is_stuck:
+            logger.info("a library needs its threads to pickle, so from now on calls wait while a snapshot is taken")
+            self._needs_threads = True
+            self._snapshots.abandon()
+            self._advance()
         at = watchdog.position
         self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
         is_stuck = at is not None and watchdog.running_s >= self._boot.config.election_timeout_s
@@ -343,8 +373,11 @@ class Supervisor:
         elif self._reloading is not None and not self._needs_standby:
             if self._reloading.process is None:
                 self._fork()
-        elif self._needs_standby or (self._snapshots.taken is not None and self._may_save()):
+        elif self._needs_standby or (self._may_save() and not self._needs_threads):
             self._fork()
+        elif self._may_save():
+            self._pending = self._snapshots
+            self._snapshots.begin(self._executor, is_fork=False)
         elif (job := self._next_job()) is not None:
             self._pending = job
             self._executor.send(job)
@@ -364,7 +397,8 @@ class Supervisor:
         (self._reloading or self._snapshots).end(SnapshotFailed(text))
 
     def _may_save(self) -> bool:
-        return self._snapshots.process is None and self._next_slot >= self._reported_slot
+        snapshots = self._snapshots
+        return snapshots.taken is not None and snapshots.process is None and self._next_slot >= self._reported_slot
 
     def _next_job(self) -> Execute | None:
         first, end = self._next_slot - self._standby_slot, len(self._log)
@@ -387,7 +421,9 @@ class Supervisor:
         if type(response) is Executed:
             self._executed(response)
         elif process is self._snapshots.process:
-            self._snapshots.receive(process, response)
+            snapshot = self._snapshots.receive(process, response)
+            if process is self._executor and type(response) is not Piece:
+                self._saved_itself(snapshot)
         elif self._reloading is not None and process is self._reloading.process:
             self._reloading.receive(process, response)
         elif process is self._standby:
@@ -428,14 +464,29 @@ class Supervisor:
             return
         copy.pid = response.pid
         if not self._needs_standby:
+            self._lacks_threads |= response.has_threads  # A read may have started them, which renews no standby.
             (self._reloading or self._snapshots).begin(copy)
             return
         if self._standby is not None:
             self._standby.kill()
+        if self._base is None:
+            self._drop_executed()
+        self._standby, self._lacks_threads = copy, response.has_threads
+        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
+
+    def _saved_itself(self, snapshot: Snapshot | None) -> None:
+        """Go on after the executor has taken a snapshot, or has failed to."""
+        self._pending = None
+        if snapshot is None:
+            self._roll_back()
+        elif not snapshot.faults:
+            self._base = snapshot.data
+            self._drop_executed()
+
+    def _drop_executed(self) -> None:
         del self._log[: self._next_slot - self._standby_slot]
         self._verdicts = [each for each in self._verdicts if each.slot >= self._next_slot]
-        self._standby, self._standby_slot, self._lacks_threads = copy, self._next_slot, response.has_threads
-        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
+        self._standby_slot = self._next_slot
 
     # Faults.
 
@@ -494,7 +545,9 @@ class Supervisor:
 
     def _roll_back(self) -> None:
         """Replace the executor by its standby. If there is none, start a new process, unless that would lose state."""
-        if self._standby is not None:
+        if self._base is not None and self._restoring is None:
+            self._restoring, self._skip = self._base, []
+        if self._standby is not None and self._base is None:
             self._kill_executor()
             self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
             if self._lacks_threads and self._reloading is None:

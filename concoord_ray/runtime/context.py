@@ -10,8 +10,10 @@ hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
 from __future__ import annotations
 
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
+from operator import attrgetter
 from random import Random
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
@@ -79,6 +81,16 @@ class CallContext:
             self._owner = Owner(self.session, self._caller, None, self._site, self._block)
         return self._owner
 
+    @property
+    def wall_ns(self) -> int:
+        """The Unix time of this call, which is later than that of the call before."""
+        return self.effects.wall_ns + self.effects.lead_ns(self.object_id)
+
+    @property
+    def monotonic_ns(self) -> int:
+        """The ensemble time of this call, which is later than that of the call before."""
+        return self.effects.time_ns + self.effects.lead_ns(self.object_id)
+
     def name_caller(self, name: str | None) -> None:
         """Set the name that ``inspect()`` shows for the caller, while this call waits and while it holds a grant."""
         if name is None:
@@ -120,13 +132,14 @@ def now() -> float:
     """Return the Unix time in seconds, in a replicated method. There ``time.time()`` returns the same.
 
     The time is the same on every replica, and comes from the clock of the leader's node. It goes back only if that
-    clock is set back by over a second, or the next leader's is that far behind. After a smaller step it stands still
-    until the clock has caught up. To act after some seconds whatever the clocks do, use ``call_later``.
+    clock is set back by over a second, or the next leader's is that far behind. Otherwise each call has a later
+    time than the one before, by a microsecond at least. To act after some seconds whatever the clocks do, use
+    ``call_later``.
 
     A ``@readonly`` method gets the leader's current time, even if no command has been executed lately. Such a read
     takes about as long as a command.
     """
-    return current().effects.wall_ns / 1e9
+    return current().wall_ns / 1e9
 
 
 @stored("random")
@@ -450,8 +463,22 @@ class Effects(Protocol):
     def is_sandboxed(self) -> bool:
         """Whether ``time.time()``, ``os.urandom()`` and the like answer from the log (``executor.sandbox``)."""
 
+    #: Whether every replica runs the present code.
+    is_in_log: bool = True
     #: Seeds the generators of libraries, for the user code that a call is about to run.
     on_user_code: Callable[[CallContext], None]
+
+    def lead_ns(self, object_id: int) -> int:
+        """Return how far the clocks of an object's code are ahead of ``time_ns`` and ``wall_ns``."""
+
+    def may_store(self) -> bool:
+        """Return whether a cache of ``functools`` may store a result now. A read may raise NeedsLog instead."""
+
+    def caches(self, object_id: int) -> dict[bytes | None, OrderedDict[Any, Any]]:
+        """Return the ``Record.caches`` of an object."""
+
+    def can_snapshot(self, value: Any) -> bool:
+        """Return whether a value can be pickled as state. Only the beginning of a large value is tried."""
 
     def seed(self, call: CallContext) -> bytes:
         """Return the secret from which the random values of a call's present stage follow. Ask once for each stage.
@@ -541,6 +568,21 @@ def _refusal(what: str) -> Callable[..., NoReturn]:
     return refuse
 
 
+def _passed_on(name: str) -> Callable[..., Any]:
+    """Return a method for ``ReadOnlyEffects`` that changes nothing, and so asks the real effects."""
+    return lambda self, *args: getattr(self._effects, name)(*args)
+
+
+def _noted_clock(name: str) -> Any:
+    """Return a property for ``ReadOnlyEffects`` that reads a clock of the real effects, and sets ``saw_time``."""
+
+    def read(self: ReadOnlyEffects) -> Any:
+        self.saw_time = True
+        return getattr(self._effects, name)
+
+    return property(read)
+
+
 class ReadOnlyEffects(Effects):
     """The effects for code that may change nothing, such as a ``@readonly`` method. Every change raises TypeError."""
 
@@ -555,73 +597,30 @@ class ReadOnlyEffects(Effects):
     granted = _refusal("be granted anything")
     holds = _refusal("hold anything")
     holds_no_more = released = _refusal("release anything")
+    time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
+    edition, is_sandboxed = (property(attrgetter(f"_effects.{name}")) for name in ("edition", "is_sandboxed"))
+    lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
+    describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
+    id_of, copy, subscript = map(_passed_on, ("id_of", "copy", "subscript"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
         self._effects = effects
-        self._is_in_log = is_in_log
+        self.is_in_log = is_in_log
         self.on_user_code = effects.on_user_code
         #: Whether the code has asked for the time.
         self.saw_time = False
 
-    @property
     @override
-    def time_ns(self) -> int:
-        self.saw_time = True
-        return self._effects.time_ns
-
-    @property
-    @override
-    def wall_ns(self) -> int:
-        self.saw_time = True
-        return self._effects.wall_ns
-
-    @property
-    @override
-    def expiry_time_ns(self) -> int:
-        self.saw_time = True
-        return self._effects.expiry_time_ns
-
-    @property
-    @override
-    def edition(self) -> int:
-        return self._effects.edition
-
-    @property
-    @override
-    def is_sandboxed(self) -> bool:
-        return self._effects.is_sandboxed
+    def may_store(self) -> bool:
+        return self.is_in_log and self._effects.may_store()
 
     @override
     def seed(self, call: CallContext) -> bytes:
-        return self._effects.seed(call) if self._is_in_log else b""
+        return self._effects.seed(call) if self.is_in_log else b""
 
     @override
     def random(self) -> Random:
         self._refuse("draw random numbers")
-
-    @override
-    def describe(self, session: int) -> str:
-        return self._effects.describe(session)
-
-    @override
-    def is_deleted(self, object_id: int, instance: Any) -> bool:
-        return self._effects.is_deleted(object_id, instance)
-
-    @override
-    def id_of(self, object_id: int, instance: Any) -> int:
-        return self._effects.id_of(object_id, instance)
-
-    @override
-    def copy(self, object_id: int, value: Any) -> Any:
-        return self._effects.copy(object_id, value)
-
-    @override
-    def is_object(self, object_id: int, instance: Any) -> bool:
-        return self._effects.is_object(object_id, instance)
-
-    @override
-    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
-        return self._effects.subscript(object_id, receivers)
 
     @override
     def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
@@ -629,3 +628,19 @@ class ReadOnlyEffects(Effects):
 
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")
+
+
+class NeedsLog(BaseException):
+    """Ends a read that has to store something. Its client sends the call again, as a command."""
+
+
+class ReadEffects(ReadOnlyEffects):
+    """The effects for a ``@readonly`` call outside the log."""
+
+    #: Whether NeedsLog was raised. The method may have caught it.
+    needs_log = False
+
+    @override
+    def may_store(self) -> bool:
+        self.needs_log = True
+        raise NeedsLog

@@ -17,12 +17,16 @@ from concoord_ray.runtime.methods import completed
 LONGEST_DELAY_S = 1e9
 
 
-@stored("Timer")
+@stored("Timer", version=2)
 class Timer(Primitive):
     """A callback scheduled by ``concoord.call_later``. Store the timer in an attribute if you may need to cancel it."""
 
+    #: The ``Effects.lead_ns`` of the call that has set the timer.
+    _lead_ns = 0
+
     def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         effects = current().effects
+        self._lead_ns = effects.lead_ns(self.object_id)
         if inspect.ismethod(callback):  # The timer of another object's method belongs to that object.
             self.object_id = effects.id_of(self.object_id, callback.__self__)
         self._callback = callback

@@ -14,16 +14,18 @@ Invariant: a ``Code`` is in the ``Library`` exactly while some group lists it. T
 from __future__ import annotations
 
 import enum
+import operator
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, TypeVar
 
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling.bytecode import nested_code, variables_of
-from concoord_ray.pickling.digest import PLAIN, digest
+from concoord_ray.pickling.bytecode import bind, nested_code, variables_of
+from concoord_ray.pickling.digest import PLAIN, digest, is_iterator
 from concoord_ray.pickling.resolving import ClassTable, is_of_library, package_of
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.versions import (
@@ -38,7 +40,7 @@ from concoord_ray.pickling.versions import (
     version_of,
 )
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import About
+from concoord_ray.protocol.commands import SECOND_EDITION, About
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.introspection import identity
@@ -49,6 +51,7 @@ from concoord_ray.runtime.signatures import with_shipped_methods
 LOCAL = "<locals>"
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
+_WHOLE_BUDGET = 200_000
 #: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
 _LEVELS = 3
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
@@ -76,6 +79,8 @@ class StoredCode(msgspec.Struct, frozen=True):
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes the code uses.
     installed: tuple[str, ...] = ()
+    #: The ``whole_digest`` of each of ``Parts.setters`` when the code arrived. None if release 0.2.0 has received it.
+    initial_whole: dict[str, bytes] | None = None
 
 
 class Code:
@@ -106,7 +111,8 @@ class Code:
         initial = {name: parts.digest(name) for name in parts.variables}
         full_name = f"{received.__module__}:{received.__qualname__}"
         python = PYTHON if collector.classes else None
-        code = cls(StoredCode(code_id, full_name, python=python, initial=initial, installed=tuple(collector.installed)))
+        whole = {name: whole_digest(parts.values[name]) for name in parts.setters}
+        code = cls(StoredCode(code_id, full_name, b"", python, initial, (), {}, tuple(collector.installed), whole))
         code.set(received, collector.classes)
         return code
 
@@ -268,8 +274,11 @@ class Parts:
 
     def __init__(self, classes: Iterable[Any]) -> None:
         self.values: dict[str, Any] = {}
-        #: For each variable: the class or the dict of globals that contains it, and its key there.
-        self.variables: dict[str, tuple[Any, str]] = {}
+        #: The names of the class attributes and globals.
+        self.variables: list[str] = []
+        #: A function that assigns to each of those, and to all else in which code can keep values: the variables of
+        #: closures, the defaults and attributes of functions, and caches.
+        self.setters: dict[str, Callable[[Any], object]] = {}
         #: The dicts of globals.
         self.namespaces: dict[str, dict[str, Any]] = {}
         #: The bytecode of functions, also of nested ones.
@@ -290,12 +299,18 @@ class Parts:
 
     def assign(self, name: str, value: Any) -> None:
         """Set a variable."""
-        container, key = self.variables[name]
         self.values[name] = value
-        if type(container) is dict:
-            container[key] = value
-        else:
-            setattr(container, key, value)
+        self.setters[name](value)
+
+    def changed(self, stored: StoredCode, edition: int) -> tuple[str, ...]:
+        """Return the names of the variables that have changed since the code arrived."""
+        if edition > SECOND_EDITION and stored.initial_whole is not None:
+            whole = stored.initial_whole
+            return tuple(name for name in self.setters if whole_digest(self.values[name]) != whole.get(name))
+        changed = [name for name in self.variables if self.digest(name) != stored.initial.get(name)]
+        if edition > SECOND_EDITION:  # ``initial`` does not show where an iterator was.
+            changed += (name for name in self.setters if is_iterator(type(self.values[name])))
+        return tuple(dict.fromkeys(changed))
 
     def shareable(self) -> Iterator[tuple[str, Any]]:
         """Yield (name, value) for each function or variable that pickled data must refer to by name.
@@ -321,12 +336,21 @@ class Parts:
     def _add_variable(self, prefix: str, container: Any, key: str, value: Any) -> None:
         if self._is_new((identity(container), key)):
             name = self._add(prefix + key, value)
-            if not issubclass(type(value), _NO_VARIABLES):
-                self.variables[name] = container, key
+            store = operator.setitem if type(container) is dict else setattr
+            if self._add_setter(name, partial(store, container, key)):
+                self.variables.append(name)
+
+    def _add_setter(self, name: str, setter: Callable[[Any], object]) -> bool:
+        is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
+        if is_variable:
+            self.setters[name] = setter
+        return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
         name, kind = _unused(name, self.values), type(value)
         self.values[name] = value
+        if kind in _WRAPPERS:
+            self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
         if issubclass(kind, (FunctionType, *_WRAPPERS)):
             found = (each for each in functions(value) if goes_by_value(each) and not is_dispatcher(each))
             self._functions += ((name, each) for each in found if self._is_new(identity(each)))
@@ -340,6 +364,15 @@ class Parts:
                     self._add(f"{name}[{key if identity(type(key)) in PLAIN else index!r}]", item, levels - 1)
         return name
 
+    def _add_cache(self, name: str, cache: Any) -> None:
+        """Add the results of a cache. Their names have its version, so that an edited function starts without them."""
+        if type(cache) is CommandCache and cache.version and self._is_new(identity(cache)):
+            name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
+            self._add_setter(name, partial(setattr, cache, "entries"))
+            for key, result in cache.entries.items():
+                if identity(type(result)) not in PLAIN:
+                    self._add(f"{name}[{key!r}]", result)
+
     def _add_function(self, name: str, function: FunctionType) -> None:
         namespace, variables = function.__globals__, variables_of(function)
         prefix = f"{namespace.get('__name__')}:"
@@ -348,13 +381,27 @@ class Parts:
         for key, value in variables.globals.items():
             self._add_variable(prefix, namespace, key, value)
         for key, value in variables.bound.items():
-            self._add(f"{name}({key})", value)
+            self._add_setter(self._add(f"{name}({key})", value), partial(bind, function, key))
+        for key, value in sorted(vars(function).items()):
+            if key == "__wrapped__":
+                self._add_cache(name, value)
+            elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
+                self._add_setter(self._add(f"{name}.{key}", value), partial(setattr, function, key))
         nested = list(nested_code(function.__code__))
         totals = Counter(each.co_name for each in nested)
         # The name includes how many nested functions have the same ``co_name``. So if an edit adds a lambda, the names
         # of all lambdas in the function change, and none is mistaken for a different one.
         for each in nested:
             self.bytecode[_unused(f"{name}/{each.co_name}/{totals[each.co_name]}", self.bytecode)] = each
+
+
+def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
+    """Return a digest that also covers where iterators are, such as ``itertools.count``."""
+    return digest(value, budget=budget, seed=0, instead=_position)
+
+
+def _position(value: Any) -> list[Any] | None:
+    return list(value.__reduce__()[1:]) if is_iterator(type(value)) else None
 
 
 def _unused(name: str, names: Mapping[str, Any]) -> str:

@@ -2,7 +2,8 @@
 
 The data are a series of pickles that share one memo:
 
-1. (instances by object id, guard queues by object id, targets of inbound references);
+1. (instances by object id, guard queues by object id, targets of inbound references), and then the
+   ``Record.caches`` by object id, if there are any;
 2. any number of (object, attributes), if ``_OutOfOrder`` wrote the data;
 3. the instances of deleted objects that are still referred to, by object id.
 
@@ -71,6 +72,7 @@ class Loaded(NamedTuple):
     #: The guard queues by object id, for the objects in which calls wait for a ``@when`` guard.
     guards: dict[int, GuardQueue]
     targets: list[Any]
+    caches: dict[int, Any]
 
 
 class Reached(NamedTuple):
@@ -456,7 +458,7 @@ class Writer:
         these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
         parts, stored = self._reader.parts(code), code.stored
-        changed = tuple(name for name in parts.variables if parts.digest(name) != stored.initial.get(name))
+        changed = parts.changed(stored, self.effects.edition)
         copies = dict(stored.copies)
         pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
         pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
@@ -493,7 +495,9 @@ class Writer:
 
 def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
     guards = {object_id: record.guards for object_id, record in records.items() if record.guards._wait_queues()}
-    return {object_id: record.instance for object_id, record in records.items()}, guards, list(targets)
+    contents = {object_id: record.instance for object_id, record in records.items()}, guards, list(targets)
+    caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
+    return (*contents, caches) if caches else contents
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
@@ -517,7 +521,7 @@ class _Pickling(ReadOnlyEffects):
 
     def __init__(self, effects: Effects) -> None:
         super().__init__(effects, is_in_log=False)
-        self.on_user_code = lambda _: None
+        self.on_user_code, self.lead_ns = lambda _: None, lambda _: 0  # type: ignore[method-assign]
 
     @property
     @override
@@ -592,8 +596,9 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)
-            (instances, guards, targets), deleted = self._unpickle(data)
-        return Loaded(self._by_new_id({**instances, **deleted}), self._by_new_id(guards), targets)
+            (instances, guards, targets, *caches), deleted = self._unpickle(data)
+        by_id = self._by_new_id
+        return Loaded(by_id({**instances, **deleted}), by_id(guards), targets, by_id(dict(*caches)))
 
     def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
         return {self._new_ids.get(object_id, object_id): each for object_id, each in by_id.items()}

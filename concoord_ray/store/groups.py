@@ -177,10 +177,12 @@ class Group:
         """Record that the group uses classes of installed packages."""
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
 
-    def install(self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any]) -> None:
+    def install(
+        self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any], caches: dict[int, Any]
+    ) -> None:
         """Put unpickled data into the group's records. In a frozen group, also replace each ``Stub`` by its target."""
         for object_id, record in self.objects.items():
-            record.instance = instances[object_id]
+            record.instance, record.caches = instances[object_id], caches.get(object_id)
             record.guards = guards.get(object_id, record.guards)
             record.guards.object_id = object_id
             methods, about = record.code.interface_of(record.info.methods, record.info.about)
@@ -205,6 +207,8 @@ class Record:
     past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
+    #: What the object's calls have put into caches of ``functools``, by ``CommandCache.version``.
+    caches: dict[Any, Any] | None = None
 
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id

@@ -304,7 +304,7 @@ class ObjectTable:
         if len(record.group.objects) == 1 and len(last.group.objects) == 1:
             self._set_codes(record.group, last.group.codes)
         self._merge(record.group, last.group)
-        record.instance, last.instance = last.instance, record.instance
+        record.instance, last.instance, record.caches = last.instance, record.instance, last.caches
         record.info = msgspec.structs.replace(record.info, given={})
         self.delete(last.info.object_id)
         return last.info.object_id

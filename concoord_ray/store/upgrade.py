@@ -32,12 +32,12 @@ from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
-from concoord_ray.protocol.commands import FaultKind, Upgrade
+from concoord_ray.protocol.commands import SECOND_EDITION, FaultKind, Upgrade
 from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
 from concoord_ray.runtime.introspection import identity, read_signature
 from concoord_ray.runtime.timer import Timer
-from concoord_ray.store.code import LOCAL, Code, Library
+from concoord_ray.store.code import LOCAL, Code, Library, whole_digest
 from concoord_ray.store.families import Blueprint
 from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer, removed_method
 from concoord_ray.store.groups import Group, InboundReferences, Record, Stub
@@ -237,6 +237,10 @@ class _Migrating(ReadOnlyEffects):
         self._effects.turn_off(alarm)
 
     @override
+    def caches(self, object_id: int) -> dict[Any, Any]:
+        return {}  # Those of the object belong to its old data.
+
+    @override
     def random(self) -> random.Random:
         return self._effects.random()
 
@@ -394,8 +398,15 @@ class Rebuild(Reader):
         if self._replaced and self._codes[0].users == 1:
             parts = self.parts(self._codes[0])
             for name in self._stored[self._replaced].changed:
-                if name in parts.variables and not _are_equal(self._copy(self._replaced, name), parts.values[name]):
+                if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
                     parts.assign(name, self._copy(self._replaced, name))
+            if self._effects.edition > SECOND_EDITION:  # The data may refer to items of the variables.
+                del self._parts[self._codes[0]]
+
+    def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
+        """Return whether a variable of the old code is equal to ``value``."""
+        of = whole_digest if self._effects.edition > SECOND_EDITION else partial(digest, seed=0)
+        return of(self._copy(code_id, name), budget=_UNLIMITED) == of(value, budget=_UNLIMITED)
 
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
@@ -473,7 +484,7 @@ class Rebuild(Reader):
             # objects share.
             if name in values and not (self._migrates and isinstance(values[name], Collection)):
                 is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
-                if is_code or _are_equal(self._copy(code_id, name), values[name]):
+                if is_code or self._is_as_before(code_id, name, values[name]):
                     return values[name]
         copy = self._copy(code_id, name)
         if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
@@ -505,10 +516,6 @@ def _union(groups: Sequence[Group]) -> Group:
     objects = {object_id: record for group in groups for object_id, record in group.objects.items()}
     deleted = {object_id: each for group in groups for object_id, each in group.deleted.items()}
     return Group(objects, deleted, groups[0].codes)
-
-
-def _are_equal(one: Any, other: Any) -> bool:
-    return digest(one, budget=_UNLIMITED, seed=0) == digest(other, budget=_UNLIMITED, seed=0)
 
 
 def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:

@@ -196,7 +196,7 @@ class LocalEnsemble:
 
     @property
     def now(self) -> float:
-        """The Unix time in seconds that ``concoord.now()`` returns in methods.
+        """The Unix time in seconds that ``concoord.now()`` returns in methods, less a microsecond for each call.
 
         It stands still until ``advance`` moves it, or until a caller has waited for a deadline in real time.
         """

@@ -120,6 +120,8 @@ class InProcessReplica:
     def move_to(self, time_ns: int) -> None:
         """Set the time, and handle the deadlines that are due."""
         with self._executing():
+            # Keep the lead, so that at least this much time passes between the calls before and after.
+            self.machine.state.lead_ns += max(0, time_ns - self.time_ns)
             self.time_ns = time_ns
             self.decide()
 

@@ -354,6 +354,37 @@ class Library:
         return f"{Suit(value)} {Suit.HEARTS!r} {groups} {functools.reduce(operator.add, ranks)} {math.sqrt(2):.3f}"
 
 
+IDS = itertools.count()
+
+
+@pytest.mark.parametrize(
+    ("code", "what"),
+    [
+        ("next(IDS)", "next(IDS)"),
+        ("decimal.getcontext().rounding = decimal.ROUND_UP", "getcontext().rounding = ..."),
+        ("context = decimal.getcontext(); context.traps[decimal.Inexact] = True", "traps[...] = ..."),
+        ("decimal.setcontext(self.context)", "setcontext()"),
+        ("np.seterr(all='raise')", "seterr()"),
+        ("random.seed(1)", "seed()"),
+        ("self.__dict__ = self", "__dict__ = ..."),
+        ("random.seed(1); self.n = random.random()", None),
+        ("with decimal.localcontext() as context: context.prec = 3", None),
+        ("self.new = np.setdiff1d(self.a, self.b); setattr(self, 'a', 1); self.b.setflags(write=False)", None),
+        ("logging.getLogger().level = 1; self.__dict__ = dict(self.saved)", None),
+    ],
+)
+def test_what_would_not_last_until_the_next_call_is_warned_of(code: str, what: str | None) -> None:
+    made: dict[str, Any] = {}
+    exec(f"def act(self):\n    {code}", globals(), made)
+    assert found(made["act"]) == ([(what, False)] if what else [])
+
+
+def test_a_decimal_context_that_only_the_caller_has_is_warned_of() -> None:
+    with decimal.localcontext() as context:
+        context.prec = 5
+        assert found(lambda self: decimal.Decimal(1) / 3) == [("Decimal", False)]
+
+
 def test_nothing_is_found_in_the_use_of_the_standard_library() -> None:
     assert [str(finding) for finding in findings(Library)] == []
 

@@ -522,6 +522,9 @@ class Library:
             f"    def __setstate__(self, state): {bug}; vars(self).update(state)\n"
             "from concurrent.futures import ThreadPoolExecutor\npool = ThreadPoolExecutor(1)\n"
             f"def pooled(n): return pool.submit({name}, n).result()\n"
+            "class Pooled:\n    def __getstate__(self):\n"
+            "        import warnings; warnings.warn('the hook is dropped'); return {'n': pooled(1).n}\n"
+            "def kept(n): pooled(n); return Pooled()\n"
             f"def scaled(n): return {name}(n * {len(name)})\n"
         )
 
@@ -630,6 +633,34 @@ def test_the_threads_of_a_library_work_after_a_rollback() -> None:
         with pytest.raises(Quarantined):
             call(here, bad, "add", "crash")
         assert call(here, pooled, "use_library", "pooled") == 2
+
+
+class Keeper:
+    def __init__(self) -> None:
+        self.library, self.total = importlib.import_module("renamed_library"), 0
+        self.kept = self.library.kept(1)
+
+    def add(self) -> int:
+        self.total += self.library.pooled(1).n
+        return self.total
+
+
+@SLOW
+@pytest.mark.usefixtures("library")
+def test_a_snapshot_that_needs_a_librarys_threads_is_taken_without_a_fork() -> None:
+    with members(**QUICK) as here:
+        keeper, bad = here.create(Keeper).object_id, here.create(Buggy).object_id
+        supervisor = here.roles[Role.REPLICA, 0]._supervisor
+        for total in (1, 3):
+            assert call(here, keeper, "add") == total
+            here.state()
+            assert call(here, keeper, "add") == total + 1
+        (warning,) = supervisor.pickling_warnings()
+        assert "Keeper, object 1 may be incomplete: the hook is dropped" in warning
+        with pytest.raises(Quarantined):
+            call(here, bad, "add", "crash")
+        assert call(here, keeper, "add") == 5
+        assert quarantined(here) == [{bad}]
 
 
 @SLOW

@@ -33,7 +33,16 @@ from concoord_ray.executor.sandbox import SANDBOX, Sandbox
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.sealed import seal
-from concoord_ray.protocol.commands import EDITION, ENTROPY_BYTES, FIRST_EDITION, Batch, Entry, Resume, Verdict
+from concoord_ray.protocol.commands import (
+    EDITION,
+    ENTROPY_BYTES,
+    FIRST_EDITION,
+    SECOND_EDITION,
+    Batch,
+    Entry,
+    Resume,
+    Verdict,
+)
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import current
 from concoord_ray.testing import local
@@ -91,6 +100,16 @@ def runner(secret: str = "a", edition: int = EDITION) -> Callable[[Callable[[], 
     client = SandboxedLog(secret, edition).open()
     object_id = client.create(Runner)
     return lambda function: client.call(object_id, "run", function)
+
+
+def at_a_full_second(function: Callable[[], Any]) -> Any:
+    """Run a function in the first call of the log's first second."""
+    log = SandboxedLog()
+    log.time_ns = 0
+    client = log.open()
+    object_id = client.create(Runner)
+    log.time_ns = SECOND_NS
+    return client.call(object_id, "run", function)
 
 
 def drawn() -> list[Any]:
@@ -175,8 +194,7 @@ CLOCKS = {
 
 @pytest.mark.usefixtures("far_east")
 def test_clocks_show_the_time_of_the_log_in_utc() -> None:
-    run = runner()
-    assert {text: run(eval(f"lambda: {text}", globals())) for text in CLOCKS} == CLOCKS
+    assert at_a_full_second(eval(f"lambda: [{', '.join(CLOCKS)}]", globals())) == list(CLOCKS.values())
 
 
 def test_a_replaced_method_can_be_a_class_attribute() -> None:
@@ -185,7 +203,7 @@ def test_a_replaced_method_can_be_a_class_attribute() -> None:
         moment = type("Moment", (dt.datetime,), members)(1970, 1, 2)
         return float(moment.clock().timestamp() - moment.seconds())
 
-    assert runner()(seconds) == 1_600_000_001 - 86_400
+    assert at_a_full_second(seconds) == 1_600_000_001 - 86_400
 
 
 def test_wrong_arguments_raise_as_usual() -> None:
@@ -256,7 +274,8 @@ def test_constructors_arguments_guards_timers_and_migrations_draw_from_the_log()
     client = log.open()
     diary = client.create(Diary)
     client.park(diary, "write_when_long")
-    assert client.call(diary, "write", Drawing()) == ["1600000001.0", "2020-09-13 12:26:41", "1000001.0"]
+    log.time_ns += SECOND_NS
+    assert client.call(diary, "write", Drawing()) == ["1600000002.0", "2020-09-13 12:26:42", "1000002.0"]
     client.call(diary, "write_later")
     log.pass_time(2)
     client.upgrade(diary, Diary, lambda self: self.write(), force=True)
@@ -270,9 +289,59 @@ def test_reads_draw_fresh_values_and_shift_nothing() -> None:
     client = log.open()
     diary = client.create(Diary)
     first, second = log.read(diary, "peek"), log.read(diary, "peek")
-    assert first.pop() == second.pop() == 1_600_000_001.0
+    assert first.pop() == second.pop() == pytest.approx(1_600_000_001.0, abs=1e-5)
     client.call(diary, "write")
     assert are_distinct(first, second, *client.call(diary, "all"))
+
+
+class Stamps:
+    """Notes the clocks in plain calls, in guarded calls and in timers."""
+
+    def __init__(self) -> None:
+        self.seen: list[tuple[Any, ...]] = []
+        self.is_open, self.waited = False, 0
+
+    def note(self, *, opens: bool = False) -> None:
+        self.is_open |= opens
+        self.seen.append((time.time(), dt.datetime.now(dt.timezone.utc), time.monotonic(), concoord.now()))
+
+    @concoord.when(lambda self: self.is_open)
+    def note_when_open(self) -> None:
+        self.note()
+
+    def note_later(self) -> None:
+        concoord.call_later(1, self.ring, time.monotonic_ns())
+
+    def ring(self, since_ns: int) -> None:
+        self.waited += time.monotonic_ns() - since_ns >= SECOND_NS
+        self.note()
+
+    def report(self) -> tuple[int, list[tuple[Any, ...]]]:
+        return self.waited, self.seen
+
+
+def stamps(edition: int) -> Any:
+    log = SandboxedLog(edition=edition)
+    client = log.open()
+    noted = client.create(Stamps)
+    for passed_ns in (0, 2000, SECOND_NS, 1):
+        log.time_ns += passed_ns
+        methods = ["note_when_open", "note", "note_later"] * 5
+        opening = calling(noted, "note", opens=passed_ns > 0)
+        log.decide(*(client.entry(calling(noted, each)) for each in methods), client.entry(opening))
+    return client.call(noted, "report")
+
+
+def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> None:
+    waited, seen = stamps(EDITION)
+    assert (waited, len(seen)) == (10, 54)
+    for clock in zip(*seen, strict=True):
+        assert list(clock) == sorted(set(clock))
+    assert seen[-1][0] == pytest.approx(BEGAN_NS / 1e9 + 2, abs=1e-4)
+
+
+def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:
+    assert len({each[0] for each in stamps(SECOND_EDITION)[1]}) == 3  # A float hides the last nanosecond.
 
 
 class Expiring:
@@ -296,9 +365,9 @@ def test_the_clocks_of_a_replica_do_not_reach_a_snapshot_an_upgrade_or_a_compari
     client = log.open(ttl_s=600)
     expiring = client.create(Expiring)
     log.pass_time(100)
-    assert client.call(expiring, "left") == [500, 500]
+    assert client.call(expiring, "left") == pytest.approx([500, 500], abs=1e-5)
     client.upgrade(expiring, Expiring, lambda _: None, force=True)
-    assert client.call(expiring, "left") == [500, 500]
+    assert client.call(expiring, "left") == pytest.approx([500, 500], abs=1e-5)
     with SANDBOX:
         for machine in log.machines:
             machine.apply_batch(machine.next_slot, Batch(0, 0, (), edition=EDITION, compares=True))
@@ -514,7 +583,7 @@ def test_a_local_ensemble_moves_the_clocks_of_methods_and_leaves_the_test_alone(
         expected.setstate(random.getstate())
         now, bound_now, later, on_thread, drawn_on_thread = run(look)
         assert [now, bound_now, before[0] + 1e6] == pytest.approx([here.now] * 3, abs=1e-5)
-        assert later == before[2] + 1e6
+        assert 1e6 < later - before[2] < 1e6 + 1e-5
         assert max(on_thread, caplog.records[-1].created) <= time.time() < now - 1e5
         assert [drawn_on_thread, random.random()] == [expected.random(), expected.random()]
         assert pickle.dumps(np.random.get_state()) == numpys

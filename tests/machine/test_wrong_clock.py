@@ -55,7 +55,7 @@ def test_now_is_right_as_soon_as_the_clock_is(ahead_s: float) -> None:
     client = log.open()
     watch = client.create(Watch)
     log.be_wrong(ahead_s, 2)
-    assert client.call(watch, "time") == log.right_s
+    assert client.call(watch, "time") == pytest.approx(log.right_s, abs=1e-5)
 
 
 def test_now_stands_still_after_a_small_step_back() -> None:

@@ -16,8 +16,9 @@ import pytest
 
 from concoord_ray.pickling import values
 from concoord_ray.pickling.versions import required_packages, version_of
+from concoord_ray.protocol.commands import EDITION, SECOND_EDITION
 from concoord_ray.runtime.methods import readonly
-from tests.machine.log import Client, Log, calling, error, no_handles, result
+from tests.machine.log import Client, Log, calling, error, no_handles, refused, result
 from tests.machine.restored import RestoredLog
 from tests.pickling.releases import Load
 
@@ -549,17 +550,45 @@ class Ledger:
         return size(value)
 
 
-def test_cached_methods_do_the_same_on_a_restored_replica() -> None:
-    """The cache is cleared with every command, so results are never old, and side effects happen on every replica."""
+@pytest.mark.parametrize(("edition", "expected"), [(EDITION, [1, 1, 2, 1]), (SECOND_EDITION, [1, 3, 6, 3])])
+def test_cached_methods_do_the_same_on_a_restored_replica(
+    edition: int, expected: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Release 0.2.0 has emptied the caches for each command, and so does the replay of its log."""
+    monkeypatch.setattr("tests.machine.restored.EDITION", edition)
     log = RestoredLog()
     client = log.open()
     ledger = client.create(Ledger)
-    assert [client.call(ledger, "add", 1), client.call(ledger, "add", 2)] == [1, 3]
+    answers = [client.call(ledger, "add", 1), client.call(ledger, "add", 2)]
     log.restore()
-    assert client.call(ledger, "twice") == 6
-    assert client.call(ledger, "count") == 3
-    assert client.call(ledger, "total") == 3
-    assert client.call(ledger, "count") == 4
+    assert [*answers, client.call(ledger, "twice"), client.call(ledger, "count")] == expected
+
+
+def test_an_upgrade_empties_only_the_caches_of_edited_functions(load: Load) -> None:
+    source = """
+import functools
+RATE = {}
+price, names = functools.cache(lambda n: n * RATE), functools.cache(lambda: [])
+class Shop:
+    def sell(self): names().append("x"); return price(2), len(names())
+"""
+    client = RestoredLog().open()
+    shop = client.create(load(source.format(10)).Shop)
+    assert client.call(shop, "sell") == (20, 1)
+    client.upgrade(shop, load(source.format(11)).Shop)
+    assert client.call(shop, "sell") == (22, 2)
+
+
+def test_a_cached_result_that_cannot_be_pickled_is_warned_of_and_not_kept(load: Load) -> None:
+    source = "import functools, struct\nform = functools.cache(lambda: struct.Struct('i'))\n"
+    log = RestoredLog()
+    client = log.open()
+    packer = client.create(load(f"{source}class Packer:\n    def size(self): return form().size").Packer)
+    with pytest.warns(RuntimeWarning, match="runs again in every call, since its Struct") as caught:
+        assert client.call(packer, "size") == 4
+    assert caught[0].lineno == 2
+    log.restore()
+    assert client.call(packer, "size") == 4
 
 
 def test_caches_work_within_a_command() -> None:
@@ -568,11 +597,11 @@ def test_caches_work_within_a_command() -> None:
     assert client.call(client.create(Ledger), "fibonacci", 90) == 2880067194370816120
 
 
-def test_cached_properties_are_stored_by_commands_but_not_by_reads() -> None:
+def test_cached_properties_are_stored_by_commands_and_a_read_asks_to_become_one() -> None:
     log = RestoredLog()
     client = log.open()
     ledger = client.create(Ledger)
-    assert result(client.read(ledger, "look")) == {"made with": 0}
+    assert refused(client.read(ledger, "look")) == "ProtocolViolation"
     client.call(ledger, "add", 1)
     assert client.call(ledger, "note", "a") == {"made with": 1, "a": 1}
     log.restore()

@@ -117,7 +117,7 @@ def test_time_never_goes_back() -> None:
     log.time_ns -= SECOND_NS // 2
     client.park(lock, "acquire", timeout=1.0)
     assert log.applied.next_deadline_ns == 2 * SECOND_NS
-    assert client.call(register, "draw")[0] == before
+    assert client.call(register, "draw")[0] == pytest.approx(before + 2e-6, abs=1e-9)
     assert log.applied.time_ns == SECOND_NS
 
 
@@ -138,5 +138,5 @@ def test_now_and_random_are_the_same_on_every_replica_and_differ_between_calls()
     client = log.open()
     register = client.create(Register)
     drawn = [client.call(register, "draw") for _ in range(3)]
-    assert {now for now, _, _ in drawn} == {1.0}
+    assert [now for now, _, _ in drawn] == [1.000003, 1.000004, 1.000005]
     assert len({number for _, one, other in drawn for number in (one, other)}) == 6

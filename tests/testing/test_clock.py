@@ -50,7 +50,8 @@ def test_a_wait_moves_the_clock_exactly_to_its_end(concoord_local: LocalEnsemble
         alarms.set(seconds)
     assert call(event.wait, 1 / 32) is False
     time.sleep(A_WHILE_S)
-    assert (concoord_local.now - began, alarms.times()) == (1 / 32, [began + 1 / 64])
+    assert concoord_local.now - began == 1 / 32
+    assert alarms.times() == pytest.approx([began + 1 / 64], abs=2e-5)
 
 
 @every_path

@@ -108,7 +108,7 @@ def test_advance_fires_each_timer_at_its_own_time(concoord_local: LocalEnsemble)
     concoord_local.advance(29.999)
     assert not is_ready(ref)
     concoord_local.advance(5)
-    assert [tick - began for tick in ray.get(ref, timeout=0)] == [10, 20, 30]
+    assert [tick - began for tick in ray.get(ref, timeout=0)] == pytest.approx([10, 20, 30], abs=2e-5)
     with pytest.raises(ValueError, match="advance"):
         concoord_local.advance(-1)
 
