@@ -592,7 +592,8 @@ class EnsembleStatus:
     nodes_kept_alive: tuple[str, ...] = ()
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
-    #: They also name the objects and methods in which the replicas have lately differed, and jumps of the clock.
+    #: They also name the objects and methods in which the replicas have lately differed, jumps of the clock, and
+    #: the node of a present or former leader whose link is slow.
     #: The last ones name members that are starved of CPU, and say what does not work with this version of Ray.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
@@ -736,6 +737,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
             *_divergences(reports),
             *_clock_notes(reports.values()),
             *dict.fromkeys(text for report in reports.values() for text in report.pickling_warnings),
+            *_slow_links(reports.values()),
         ),
         load=load,
         archive_lag_s=None if archive is None else archive.lag_s,
@@ -767,6 +769,15 @@ def _clock_notes(reports: Iterable[MemberReport]) -> list[str]:
         f"and ttls are not affected. Check that the nodes' clocks are synchronized."
         for each in reports
         if each.clock_jumps
+    ]
+
+
+def _slow_links(reports: Iterable[MemberReport]) -> list[str]:
+    return [
+        f"Replica {each.member.index} on node {each.node_id:.8} ({each.address.host}) has a slow link: "
+        f"{each.slow_link}. {'It leads, so all calls wait for it' if each.is_leader else 'It no longer leads'}."
+        for each in reports
+        if each.slow_link
     ]
 
 

@@ -5,7 +5,7 @@ ballots tell apart two replicas that both believe that they lead.
 
 - A follower suspects its leader when the leader has been silent for a randomised election timeout, or when the
   connection to the leader closes. In the second case the followers become candidates one after another, beginning with
-  the next index.
+  the next index. A follower that lags comes last.
 - A candidate whose only evidence is missing heartbeats first gives other replicas time to report that they still hear
   the leader. Otherwise two replicas that cannot reach each other would depose each other forever.
 - A replica that has just started, and finds that there has been a leader before, first waits for an election timeout.
@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections import deque
 from collections.abc import Collection
 from enum import Enum
 from typing import NamedTuple
@@ -42,6 +43,8 @@ class PingRound(msgspec.Struct, gc=False):
 
     nonce: int
     view: View
+    began_at_s: float
+    #: When the ping was last sent or repeated.
     sent_at_s: float
     #: The acceptors that were not asked yet.
     spared: tuple[Member, ...] = ()
@@ -55,7 +58,8 @@ class PingRound(msgspec.Struct, gc=False):
 class QuorumCheck:
     """Pings the acceptors in rounds, to check that a majority is reachable and to learn their promised ballots.
 
-    Candidates and leaders use it, and the leader also confirms reads with it. At most one round is in flight.
+    Candidates and leaders use it, and the leader also confirms reads with it. Followers use it only for their
+    ``MajorityTimes``. At most one round is in flight.
     """
 
     def __init__(self, outputs: Outputs, truncation: Truncation, config: Config) -> None:
@@ -77,7 +81,7 @@ class QuorumCheck:
             thrift = None
         if thrift is None:
             thrift = Thrift(view.acceptors)
-        self.round = PingRound(self._next_nonce, view, now_s, thrift.spared)
+        self.round = PingRound(self._next_nonce, view, now_s, now_s, thrift.spared)
         self._next_nonce += 1
         self._send(thrift.asked, view, self.round.nonce)
         return self.round
@@ -128,6 +132,53 @@ class QuorumCheck:
 
     def _send(self, to: tuple[Member, ...], view: View, nonce: int) -> None:
         self._outputs.send.append(Send(to, Ping(view.epoch, nonce, self._truncation.below)))
+
+
+#: A replica that reaches a majority within this time is near enough, however near the others are.
+NEAR_S = 0.01
+#: ``MajorityTimes`` has this many samples, each the quickest round in a period of this length.
+_SAMPLES = 24
+_SAMPLE_S = 0.25
+#: A leader asks the followers for their times once this many of its samples in a row are above ``NEAR_S``.
+_FAR_SAMPLES = 3
+#: The samples are void after this long without a new one.
+_STALE_S = 3.0
+
+
+class MajorityTimes:
+    """How long one replica's pings have lately taken to be answered by a majority of the acceptors.
+
+    A leader compares its quickest sample with the followers' upper quartiles. Random delays and busy nodes make some
+    rounds slow, but hardly all rounds of one replica while most rounds of another are quick.
+    """
+
+    def __init__(self) -> None:
+        self.samples_s: deque[float] = deque(maxlen=_SAMPLES)
+        self._sampled_at_s = -math.inf
+
+    @property
+    def is_far(self) -> bool:
+        """Whether the last few samples were all slow."""
+        return min(list(self.samples_s)[-_FAR_SAMPLES:], default=0.0) > NEAR_S
+
+    def is_due(self, now_s: float) -> bool:
+        """Return whether a round that ended now would begin a new sample."""
+        return not self.samples_s or now_s - self._sampled_at_s >= _SAMPLE_S
+
+    def add(self, took_s: float, now_s: float) -> None:
+        """Record a round that a majority has just answered."""
+        if now_s - self._sampled_at_s > _STALE_S:
+            self.samples_s.clear()
+        if self.is_due(now_s):
+            self.samples_s.append(took_s)
+            self._sampled_at_s = now_s
+        elif took_s < self.samples_s[-1]:
+            self.samples_s[-1] = took_s
+
+    def quantile_s(self, share: float, now_s: float) -> float:
+        """Return the sample that this share of the samples is below, or infinity if there are too few recent ones."""
+        are_enough = len(self.samples_s) == _SAMPLES and now_s - self._sampled_at_s <= _STALE_S
+        return sorted(self.samples_s)[int(share * _SAMPLES)] if are_enough else math.inf
 
 
 #: ``heard_lately`` is true for this many heartbeat intervals after a heartbeat from the leader.

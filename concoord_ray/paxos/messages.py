@@ -11,6 +11,7 @@ way from the leader to the executor.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container
 from enum import Enum
 from typing import NamedTuple, Union
@@ -264,6 +265,10 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
     decided: int
     truncate_below: int
     time_ns: int = 0
+    #: The leader has applied every slot below this one.
+    applied_slot: int = 0
+    #: Whether the leader takes long to reach a majority of the acceptors. The followers then measure their own times.
+    is_far: bool = False
 
 
 class Progress(_Message, frozen=True, array_like=True, tag=11):
@@ -277,6 +282,10 @@ class Progress(_Message, frozen=True, array_like=True, tag=11):
     durable_slot: int
     #: Whether the replica's state is known to be wrong. It can then neither lead nor give others a snapshot.
     is_wrong: bool = False
+    #: How long the replica usually takes to reach a majority of the acceptors. Infinite if unknown, or if it lags.
+    majority_s: float = math.inf
+    #: The share of the time for which the leader's executor should work at most, so that this replica can catch up.
+    pace: float = 1.0
 
 
 class Behind(_Message, frozen=True, array_like=True, tag=12):

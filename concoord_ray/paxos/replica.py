@@ -15,6 +15,7 @@ earlier leader have ended the epoch, because this leader's phase 1 would have fo
 
 from __future__ import annotations
 
+import math
 import random
 from operator import countOf
 
@@ -22,7 +23,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
-from concoord_ray.paxos.election import Candidacy, LeaderElection, QuorumCheck
+from concoord_ray.paxos.election import Candidacy, LeaderElection, MajorityTimes, QuorumCheck
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.log import Learner, LogRepair, Truncation
 from concoord_ray.paxos.membership import ViewPlanner
@@ -188,6 +189,12 @@ class Replica:
         #: The last ping round that a majority answered with this leadership's ballot.
         self.confirmed_nonce = -1
         self.majority_heard_at_s = now_s
+        self.majority_times = MajorityTimes()
+        #: Set by ``serving.stalls``: whether this leader starts no slots or reads for now, and a text on its link if
+        #: that was slow while it led. As a follower it then goes on measuring, until the link is quick again.
+        self.is_pausing, self.slow_link = False, ""
+        #: Set by ``serving.catching_up``: whether this follower lags, and the pace that it asks of the leader.
+        self.is_lagging, self.asked_pace = False, 1.0
         self.truncation = Truncation(me.index, config)
         self._acceptors = frozenset(view.acceptors)
         self.membership = ViewPlanner(me.index, config)
@@ -242,7 +249,12 @@ class Replica:
     @property
     def may_confirm(self) -> bool:
         """Whether ``confirm`` may be called now, to confirm this leadership for reads (Rule R12)."""
-        return self.leader.may_propose
+        return self.leader.may_propose and not self.is_pausing
+
+    @property
+    def pace(self) -> float:
+        """The share of the time for which the executor may work. It is below 1 on a leader whose followers catch up."""
+        return min((each.pace for each in self.truncation.progress.values() if self.is_leader), default=1.0)
 
     @property
     def is_behind(self) -> bool:
@@ -387,7 +399,8 @@ class Replica:
         self._log_repair.forget()
         if member == self.election.leader:
             self.election.patience.expect_election()
-            self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(member.index))
+            last = self.me if self.is_lagging else member
+            self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(last.index))
 
     def tick(self, now_s: float) -> None:
         """Handle timeouts and periodic work. Call this several times per heartbeat interval, or see ``due_at_s``."""
@@ -427,7 +440,11 @@ class Replica:
         self.election.heard_at_s = now_s
         self.election.patience.heard(message.ballot, now_s)
         self.election.wait(now_s)
-        self.outputs.send.append(Send((source,), self.truncation.own_progress(self.view.epoch)))
+        majority_s = math.inf if self.is_lagging else self.majority_times.quantile_s(0.75, now_s)
+        progress = replace(self.truncation.own_progress(self.view.epoch), majority_s=majority_s, pace=self.asked_pace)
+        self.outputs.send.append(Send((source,), progress))
+        if (message.is_far or self.slow_link) and not self._quorum_check.round and self.majority_times.is_due(now_s):
+            self._quorum_check.begin(self.view, now_s)
         # The leader sends decisions before the heartbeat that counts them, so missing ones are not just late.
         if message.decided > self.learner.next_slot:
             self._log_repair.ask((source,), self.view.epoch, now_s)
@@ -468,6 +485,10 @@ class Replica:
             self._behind_at = self.learner.next_slot  # It has dropped slots that we lack, so ignore its answer.
             return
         answered.promised[source] = message.promised
+        if len(answered.promised) == self.leader.quorum:
+            self.majority_times.add(now_s - answered.began_at_s, now_s)
+            if self.election.standing is Candidacy.FOLLOWER:
+                self._quorum_check.end()
         if not self.leader.is_leading:
             self._scout_if_due(now_s)
         if countOf(answered.promised.values(), self.leader.ballot) < self.leader.quorum:
@@ -602,5 +623,6 @@ class Replica:
 
     def _send_heartbeat(self, to: tuple[Member, ...]) -> None:
         decided, below = self.learner.next_slot, self.truncation.below
-        heartbeat = Heartbeat(self.view.epoch, self.leader.ballot, decided, below, self.time_ns)
+        applied, is_far = self.truncation.applied_slot, self.majority_times.is_far
+        heartbeat = Heartbeat(self.view.epoch, self.leader.ballot, decided, below, self.time_ns, applied, is_far)
         self.outputs.send.append(Send(to, heartbeat))

@@ -198,6 +198,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     last_token: int = 0
     #: Replicas: what libraries have warned of while their last snapshot was pickled.
     pickling_warnings: tuple[str, ...] = ()
+    #: Replicas: what they have measured as the leader, if their link was slow then and still is; else empty.
+    slow_link: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -321,6 +321,7 @@ class ReplicaRole(ParticipantHandler):
             return
         if not service.replica.is_leader:
             supervisor.drop_reads()
+        supervisor.pace = service.replica.pace
         supervisor.tick(now_s)
         self._monitor.sampled(supervisor.slow_log)
         if not self._is_displaced:
@@ -388,6 +389,7 @@ class ReplicaRole(ParticipantHandler):
             lagging=service.replica.lagging,
             decided_slot=service.replica.read_barrier,
             last_token=service.last_token,
+            slow_link=service.replica.slow_link,
         )
 
     def _aim(self, view: View) -> None:

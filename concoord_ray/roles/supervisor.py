@@ -70,6 +70,9 @@ _UNEXPLAINED_DEATHS = 8
 #: The warning that the executor has ended is delayed by this long. When Ray stops a replica, it kills the executor
 #: first, and that needs no warning.
 _WARN_AFTER_S = 1.0
+#: At a pace below 1, the executor gets no job while it has worked this much more than its share. At most the second
+#: amount counts, which bounds the pause after a long job.
+_EXCESS_S, _MOST_EXCESS_S = 0.05, 0.5
 
 #: A function that is called with a snapshot, or with an error that no object is to blame for.
 Taken = Callable[["Snapshot | SnapshotFailed"], None]
@@ -216,6 +219,8 @@ class Supervisor:
         #: The slot that the executor has not got past for an election timeout, else None.
         self.stuck_slot: int | None = None
         self.slow_log = SlowLog(boot.config.slow_method_s)
+        #: The share of the time for which the executor may work (``serving.catching_up``), and its work beyond that.
+        self.pace, self._excess_s = 1.0, 0.0
         self._boot = boot
         self._done = done
         self._receiver = partial(fail_stop.step, self._receive)
@@ -302,7 +307,7 @@ class Supervisor:
             self.fault = None
 
     def tick(self, now_s: float) -> None:
-        """Stop user code that has run for too long or taken too much memory, and renew the standby.
+        """Stop user code that has run for too long or taken too much memory, renew the standby, and keep the pace.
 
         Restoring a snapshot may take any amount of memory: the size of the state is no method's fault.
         """
@@ -333,6 +338,10 @@ class Supervisor:
             if self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES:
                 self._needs_standby = True
                 self._advance()
+        if self.pace < 1 or self._excess_s:
+            excess_s = self._excess_s + passed_s * ((type(self._pending) is Execute) - self.pace)
+            self._excess_s = min(max(excess_s, 0.0), _MOST_EXCESS_S) if self.pace < 1 else 0.0
+            self._advance()
 
     def _slot_of(self, at: Position) -> int | None:
         """Return the slot that another replica must have executed to be past the executor's position.
@@ -378,7 +387,7 @@ class Supervisor:
         elif self._may_save():
             self._pending = self._snapshots
             self._snapshots.begin(self._executor, is_fork=False)
-        elif (job := self._next_job()) is not None:
+        elif self._excess_s < _EXCESS_S and (job := self._next_job()) is not None:
             self._pending = job
             self._executor.send(job)
 

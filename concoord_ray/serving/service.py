@@ -66,7 +66,7 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
 )
 from concoord_ray.protocol.results import Applied, DigestReport, Divergence, Reinstall, too_large
-from concoord_ray.serving.stalls import Stall
+from concoord_ray.serving.stalls import SlowLink, Stall
 from concoord_ray.serving.transfer import StateKeeping, StateMessage
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
@@ -370,6 +370,7 @@ class Service:
         #: Keeps this replica's state equal to the others'.
         self.state = StateKeeping(replica, config)
         self.stall = Stall(replica)
+        self._slow_link = SlowLink(replica)
         #: The slow method that clients were last told of, and the earliest time to tell them of another.
         self._in_the_way, self._tell_again_at_s = "", now_s
         self._config = config
@@ -453,7 +454,7 @@ class Service:
         return needed_slot > self._stamped_slot and self._may_stamp() and not self._log_is_full()
 
     def _may_stamp(self) -> bool:
-        return self.replica.leader.has_window(self._config.max_slots_in_flight)
+        return self.replica.leader.has_window(self._config.max_slots_in_flight) and not self.replica.is_pausing
 
     @property
     def n_sessions(self) -> int:
@@ -523,6 +524,7 @@ class Service:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
                 self._time_ns, self._time_at_s = message.time_ns, now_s
+                self.state.lag.heard(message.applied_slot, now_s)
         self._notice_leadership(now_s)
 
     def connected(self, peer: Member, now_s: float) -> None:
@@ -622,6 +624,7 @@ class Service:
         self.replica.tick(now_s)
         self.state.tick(now_s)
         self.stall.tick(now_s)
+        self._slow_link.tick(now_s)
         self._notice_leadership(now_s)
         is_time = self._compare_at_ns is not None and self._compare_at_ns <= self.now_ns(now_s)
         self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot

@@ -24,6 +24,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Verdict
 from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.serving.catching_up import Lag
 from concoord_ray.serving.divergence import ADVICE, REMEMBERED, Comparison, Difference
 from concoord_ray.serving.verdicts import Verdicts
 
@@ -385,7 +386,8 @@ class StateKeeping:
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
     fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a verdict
-    skips, or that the replicas have diverged and the verdict has chosen another replica's state.
+    skips, or that the replicas have diverged and the verdict has chosen another replica's state. And a follower that
+    lags far behind asks for one to skip ahead (``catching_up``).
 
     It does no I/O: its messages go to the replica's outputs.
     """
@@ -396,6 +398,7 @@ class StateKeeping:
         #: Whether saved snapshots must not be used any more, since they may be wrong too.
         self.discard_saved = False
         self.verdicts = Verdicts(replica, config)
+        self.lag = Lag(replica, config)
         self._config = config
         #: While this replica is out of step: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the time
         #: since which it has been out of step without a leader.
@@ -438,6 +441,7 @@ class StateKeeping:
         if not self.is_wrong:
             self._send_all(self._source.made(snapshot, now_s))
             self.trials.made(snapshot, now_s)
+            self.lag.state_bytes = len(snapshot.data)
             self._tried()
 
     def failed(self, failure: str, faults: Sequence[Verdict], now_s: float) -> None:
@@ -514,8 +518,14 @@ class StateKeeping:
         """Restore a snapshot, unless this replica's own state is correct and more recent."""
         replica, header = self._replica, snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
-        is_stuck = self.is_wrong or self._stopped_slot() is not None
-        if replica.install(view, header.next_slot, now_s) or (is_stuck and replica.again_from(header.next_slot)):
+        is_optional = self._only_lags()
+        may_replace = self.is_wrong or self._stopped_slot() is not None or is_optional
+        self.lag.got_snapshot()
+        if is_optional and header.gaps:  # The log still has what this snapshot lacks.
+            return
+        if replica.install(view, header.next_slot, now_s) or (may_replace and replica.again_from(header.next_slot)):
+            if is_optional:  # A replica does not campaign while its log begins after its applied slot.
+                replica.learner.truncate(header.next_slot)
             self.install = ChunkedBytes.of(snapshot)
             self.trials.made(Snapshot(header.next_slot, self.install), now_s)
             self._tried()
@@ -541,7 +551,8 @@ class StateKeeping:
             self._lead_if_alone(now_s)
         # After a fault, wait before pulling a snapshot: a verdict normally arrives within an election timeout.
         has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s
-        if not (replica.is_behind or self.is_wrong or (has_waited and self._stopped_slot() is not None)):
+        is_stopped = has_waited and self._stopped_slot() is not None
+        if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
             self._sink.stop()
             return
         leader = replica.election.leader
@@ -569,11 +580,17 @@ class StateKeeping:
         slot = self._replica.truncation.stopped_slot
         return None if slot == NEVER or self._replica.is_leader else slot
 
+    def _only_lags(self) -> bool:
+        """Return whether this replica wants a snapshot only because that is quicker than the log."""
+        needs_one = self._replica.is_behind or self.is_wrong or self._stopped_slot() is not None
+        return self.lag.skip_above is not None and not needs_one
+
     def _answer(self, source: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
         if self.is_wrong:
             return of_no_use(pull.above)
-        log = self._replica.learner
-        next_slot = min(log.next_slot, self._replica.truncation.stopped_slot)
+        log, truncation = self._replica.learner, self._replica.truncation
+        lags = self._replica.is_lagging and not self._replica.is_leader
+        next_slot = min(truncation.applied_slot if lags else log.next_slot, truncation.stopped_slot)
         return self._source.pull(source, pull, log.first_slot, next_slot, now_s)
 
     def _above(self) -> int:
@@ -584,8 +601,8 @@ class StateKeeping:
         """
         if self.is_wrong:
             return max(self._in_step_from, self._wrong_at) - 1
-        stopped = self._stopped_slot()
-        return self._replica.learner.next_slot if stopped is None else stopped
+        above = self.lag.skip_above if self._only_lags() else self._stopped_slot()
+        return self._replica.learner.next_slot if above is None else above
 
     def _settle(self, found: Difference | None, now_s: float) -> None:
         """Act on a difference between the replicas, and tell of it in the log and in the status."""

@@ -16,9 +16,11 @@ from concoord_ray.cluster import monitoring, records
 from concoord_ray.cluster.placement import Layout, observed_in
 from concoord_ray.cluster.records import Plan, Run, Starved
 from concoord_ray.config import Config
+from concoord_ray.net.handshake import Address
 from concoord_ray.objects import Counter
-from concoord_ray.paxos.messages import Role
+from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import executor_process
+from concoord_ray.roles.directory import Directory, MemberReport
 from concoord_ray.roles.precedence import CpuWaits
 from tests.integration.waiting import until
 from tests.machine.log import calling
@@ -59,6 +61,14 @@ def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_star
         ensemble.start(Role.REPLICA, index)
         until(lambda: ensemble.roles[Role.REPLICA, index]._supervisor.stuck_slot is not None)
         assert warnings(ensemble) == (f"not at full strength without replica {index}.",)
+
+
+def test_the_node_of_a_slow_link_is_named_in_a_note_which_does_not_fail_readiness() -> None:
+    report = MemberReport(
+        Member(Role.REPLICA, 1, 7), Address("10.0.0.7", 1), "0123456789", 2, View(0, (), (1,)), slow_link="in 0.2 s"
+    )
+    found = status._status_of(PLAN, observed_in(Directory((report,))), {}, [])
+    assert found.notes == ("Replica 1 on node 01234567 (10.0.0.7) has a slow link: in 0.2 s. It no longer leads.",)
 
 
 def test_starved_members_are_named_by_node_with_the_remedy_that_fits() -> None:

@@ -11,6 +11,7 @@ from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Progress, SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 from concoord_ray.serving import transfer
 from concoord_ray.serving.transfer import (
     KEEP_S,
@@ -362,6 +363,30 @@ def test_a_verdict_ends_the_pause_after_a_trial_only_if_that_has_failed(has_fail
     assert next_trial_s(state.trials) == (transfer.SNAPSHOT_RETRY_S if has_failed else 1.0)
     state.obeyed((), 10, is_late=False, now_s=0.0)
     assert next_trial_s(state.trials) == (0.0 if has_failed else 1.0)
+
+
+# Skipping ahead.
+
+
+@pytest.mark.parametrize("gaps", [(), ("an object that cannot be pickled",)])
+@pytest.mark.parametrize(("speed", "state_bytes", "asks"), [(0.1, 0, True), (0.1, 1 << 30, False), (0, 0, False)])
+def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_nothing(
+    speed: float, state_bytes: int, asks: bool, gaps: tuple[str, ...]
+) -> None:
+    one = follower(0)
+    one.set_members((), (ONE,))
+    state = StateKeeping(one, CONFIG)
+    state.lag.state_bytes = state_bytes
+    for slot in range(100):
+        one.learner.learn(slot, NOOP, is_final=True)
+        one.truncation.applied_slot = int(speed * slot)
+        state.lag.heard(slot, slot * CONFIG.heartbeat_interval_s)
+    state.tick(10.0)
+    assert [type(each.message) for each in one.outputs.take().send] == [SnapshotPull] * asks
+    state.go_on_from(encode_header(SnapshotHeader("here", 97, gaps=gaps)), 10.0)
+    skips = asks and not gaps
+    assert (state.install is not None) == skips
+    assert [each.slot for each in one.outputs.decisions] == [97, 98, 99] * skips
 
 
 # A state that contradicts a verdict.

@@ -40,7 +40,7 @@ class SimulatedExecutor:
         self._process.executor = self._own_handler().machine
 
     def fork(self) -> SimulatedExecutor:
-        copy = SimulatedExecutor(self._receiver)
+        copy = type(self)(self._receiver)
         copy._boot, copy._requests_so_far, copy._parent = self._boot, self._requests_so_far.copy(), self
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy

@@ -34,7 +34,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.acceptor import Acceptor
-from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, View, following_view
+from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, TakeOver, View, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, Verdict, encode_message
@@ -308,7 +308,7 @@ class WatchedReplica(Replica):
         reaches_back = super().again_from(slot)
         if reaches_back:
             self._watch.order.next_slots[self.me] = slot
-            self._watch.counts["snapshots after a fault"] += 1
+            self._watch.counts["snapshots within the log"] += 1
         return reaches_back
 
     def taken(self, outputs: Outputs) -> None:
@@ -316,6 +316,7 @@ class WatchedReplica(Replica):
         for send in outputs.send:
             self._removals.sent(send, self.membership, self._watch)
             self._watch.replica_sends(self.me, send)
+            self._watch.counts["hand-overs"] += type(send.message) is TakeOver
         for decided in outputs.decisions:
             self._watch.handed_on(self.me, decided.slot, decided.value)
         if self.view is not self._last_view:

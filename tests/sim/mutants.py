@@ -378,7 +378,7 @@ VIEWS = (
         Kind.PROTOCOL,
         replacing(Truncation, "_safe_below", lambda self, view, log_bytes: 0),
         frozenset({"Liveness"}),
-        20,
+        100,
     ),
     Mutant(
         "an acceptor votes in views that do not name it",

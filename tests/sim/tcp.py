@@ -157,7 +157,8 @@ class End(asyncio.Transport):
         tcp, now_ns = self._tcp, self._tcp.scheduler.now_ns
         if tcp.profile.bytes_per_s and isinstance(item, bytes):
             self._free_ns = max(now_ns, self._free_ns) + to_ns(len(item) / tcp.profile.bytes_per_s)
-        self._pipe.append((max(now_ns, self._free_ns) + to_ns(tcp.delay_s()), item))
+        delay_s = tcp.delay_s() + tcp.distance_s(self.process.host.name, self.peer.process.host.name)
+        self._pipe.append((max(now_ns, self._free_ns) + to_ns(delay_s), item))
         self.pump()
 
     def pump(self) -> None:
@@ -257,6 +258,8 @@ class Tcp:
         self.trace = trace
         self.profile = profile
         self.window_bytes = window_bytes
+        #: Returns the time that data need from one host to another, beyond the random delay.
+        self.distance_s: Callable[[str, str], float] = lambda *_: 0.0
         self.rng = scheduler.stream("tcp")
         self.routes = Routes(lambda: scheduler.now_ns, self._routes_changed)
         self.listening: dict[_Address, Listening] = {}
