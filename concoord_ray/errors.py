@@ -39,7 +39,7 @@ class NotDeterministic(ConcoordError):
 
 
 class Quarantined(ConcoordError):
-    """The object's code has crashed, hung or diverged, or its state cannot be saved or loaded; the message says which.
+    """The object's code has crashed, hung or answered differently in a replay, or its state cannot be saved or loaded.
 
     The call was not executed, or it was waiting and has been ended. Other objects are not affected. A retry fails in
     the same way until ``concoord.upgrade`` or ``concoord.resume`` ends the quarantine.

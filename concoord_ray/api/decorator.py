@@ -605,8 +605,8 @@ def upgrade(
     Safe to repeat: if the object has this version already, ``migrate`` does not run again. If the object had this
     version earlier and has been upgraded since, it keeps the later version, and EditedClassWarning is issued. That
     happens, for example, when a worker with old code restarts and repeats its upgrade. ``force=True`` upgrades and
-    migrates in both cases, for example to roll back. ``ensemble`` defaults to the ensemble named in the decorator of
-    ``cls``.
+    migrates in both cases, for example to roll back. It also lets the kept calls of a quarantined object return other
+    results than their callers got. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
     chosen = {}

@@ -610,9 +610,8 @@ def resume(
 ) -> Handle[Any]:
     """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
 
-    The object continues with the same code from its last good state. That is the state before the faulty call or, after
-    a divergence, the leader's state. Holders whose sessions are alive keep what they hold. Returns the handle. Safe to
-    repeat.
+    The object continues with the same code from its last good state. That is the state before the faulty call.
+    Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
 
     If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
     calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.

@@ -1,7 +1,7 @@
 """Run the ``concoord`` command. Each module in ``SUBCOMMANDS`` adds its subcommands with ``add_parser``.
 
-Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, no majority, or
-diverged); 2 if the command line is wrong, or names something that does not exist.
+Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, or no
+majority); 2 if the command line is wrong, or names something that does not exist.
 """
 
 from __future__ import annotations

@@ -189,7 +189,7 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         parents=[anywhere],
         help="show the members of an ensemble",
         description="Show the members of an ensemble. The exit code is 1 if it has no leader, or no majority of its "
-        "acceptors, or if its replicas have diverged.",
+        "acceptors.",
     )
     parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_options(parser)

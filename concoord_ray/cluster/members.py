@@ -758,8 +758,9 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
 
 
 def _divergences(reports: Mapping[actors.Key, MemberReport]) -> list[str]:
-    """Return a note for each difference between the replicas that any of them remembers, the oldest first."""
-    return [each.text for each in sorted({each for report in reports.values() for each in report.divergences})]
+    """Return a note for each subject in which the replicas have differed, as far as any of them remembers."""
+    found = sorted(each for report in reports.values() for each in report.divergences)
+    return list({each.subject: each.text for each in found}.values())
 
 
 def _clock_notes(reports: Iterable[MemberReport]) -> list[str]:

@@ -560,12 +560,6 @@ class SnapshotFiles:
                     with path.open("rb") as file:
                         replace_file(kept, iter(lambda: file.read(_BLOCK_BYTES), b""))
 
-    def set_all_aside(self) -> None:
-        """Rename all snapshot files to ``*.corrupt``, because their state may be wrong."""
-        self._last = None
-        for path in reversed(self._newest_first()):
-            self._set_aside(path)
-
     def close(self) -> None:
         """Unlock the directory."""
         self._lock.release()

@@ -255,12 +255,6 @@ class ScratchSnapshots:
                 scratch.failed(FileNotFoundError("it was removed"))
             return bool(scratch.fault) and self._has_room(size_bytes)
 
-    def set_all_aside(self) -> None:
-        """Delete all snapshots, because their state may be wrong. Raises ``StorageFailed``."""
-        self._last = None
-        with self.scratch.timed():
-            self._delete_all_but(None)
-
     def close(self) -> None:
         """Unlock the directory."""
         self.scratch.close()
@@ -279,7 +273,7 @@ class ScratchSnapshots:
         with machine_faults(self.directory):
             return newest_first(self.directory) if self.scratch.is_locked_here else []
 
-    def _delete_all_but(self, kept: Path | None) -> None:
+    def _delete_all_but(self, kept: Path) -> None:
         """Delete snapshots, and the partial files of a process that died while it wrote one."""
         with machine_faults(self.directory):
             for path in self.directory.glob("snapshot-*"):

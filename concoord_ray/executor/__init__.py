@@ -17,11 +17,14 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 
 A fault in a read, in a snapshot or in a comparison of states leads to a verdict too, which holds from its own slot.
 Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group whose
-state cannot be saved, loaded or replayed, or has diverged, is frozen as a whole (``machine.freezing``).
+state cannot be saved, loaded or replayed is frozen as a whole (``machine.freezing``).
 
 A method that is only slow is found by sampling the marker at each tick (``roles.slow_log``). The leader tells its
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
 replica has passed, the leader makes way for that one (``serving.stalls``).
+
+**A method that answers otherwise than on the leader** is found by the digests in the log (``machine.reply_digests``).
+The supervisor rolls back to that call, and goes on from step 3.
 
 **Clocks and random numbers** are the same on every replica:
 

@@ -72,6 +72,8 @@ class RequestHandler:
             until_s = time.monotonic() + _JOB_S
             for value in job.values:
                 machine.apply_batch(state.next_slot, decode_batch(value), job.verdicts)
+                if job.replied and (logged := job.replied.get(state.next_slot - 1)):
+                    machine.check_replies(logged)
                 if state.next_slot < end and time.monotonic() > until_s:
                     break
             applied = machine.take_applied()

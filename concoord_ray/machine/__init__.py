@@ -13,5 +13,5 @@ Each module imports only from those below it:
 - ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
 - ``state``: declares the state that all of these work on.
 - ``checkpoints``: decides which objects the replicas compare, and when.
-- ``reply_digests``: computes digests of replies, so that replicas can compare them.
+- ``reply_digests``: computes digests of replies, and checks them against the leader's.
 """

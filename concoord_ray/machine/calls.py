@@ -13,6 +13,7 @@ import copy
 import functools
 import hashlib
 import random
+import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -28,6 +29,7 @@ from concoord_ray.errors import (
     ResultTooLarge,
 )
 from concoord_ray.machine.checkpoints import note_run
+from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
@@ -35,6 +37,8 @@ from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     FIRST_EDITION,
     NO_SLOT_AFTER,
+    PLAIN,
+    REFUSED,
     SECOND_EDITION,
     Cancel,
     CancelResult,
@@ -43,6 +47,7 @@ from concoord_ray.protocol.commands import (
     FaultKind,
     OpenSession,
     Outcome,
+    ReplyDigests,
     Verdict,
 )
 from concoord_ray.protocol.families import IDLE_TTL
@@ -199,6 +204,30 @@ class Calls(TableEffects):
             slot, entry = self.state.next_slot, self.marker.entry
             self.applied.raised.append(Verdict((object_id,), method, cause, slot, entry, kind, is_missing_code=True))
         return answer
+
+    def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
+        """Digest the answer that a method has made from ``result``, or None if its call waits (Rule R25)."""
+        state = self.state
+        replies = state.unchecked.get(state.next_slot)
+        if answer is not None and answer.outcome is REFUSED:
+            return
+        if replies is None or (object_id, method) not in replies.entries:
+            record = state.objects.record(object_id)
+            if record is None or not record.group.has_user_code:
+                return
+            note_run(state, object_id, method)
+            if state.edition <= SECOND_EDITION:
+                return
+            if replies is None:
+                replies = state.unchecked[state.next_slot] = SlotReplies(ReplyDigests(state.next_slot, {}, {}), {})
+                self.applied.replied.append(replies.digests)
+            replies.entries[object_id, method] = self.marker.entry
+        if answer is not None and answer.outcome is PLAIN:
+            summary = answer.payload
+        else:
+            summary = replies.summary(state.objects, object_id, answer, result)
+        digests = replies.digests.by_object
+        digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
 
     # Limits on unacknowledged answers. ``Batch.crowded`` names the sessions to refuse, so all replicas agree on them.
 
@@ -710,6 +739,7 @@ class Calls(TableEffects):
         session = self.state.sessions[waiter.session]
         key = self.unpark(session, waiter.seq)
         answer = raised(result.error) if type(result) is Raised else self.state.objects.result(waiter.object_id, result)
+        self.note_reply(waiter.object_id, waiter.method, answer, result)
         if key is None:
             self.keep(session, waiter.seq, answer)
         else:

@@ -28,48 +28,43 @@ _SAMPLED_BUDGET = 250
 
 
 def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
-    """Record that code of an object has run without a reply, so that a report of a difference can name that code."""
-    if compare_soon(state, object_id):
-        state.reply_digests.add(state.objects.class_name(object_id), method, b"", object_id)
-
-
-def compare_soon(state: ReplicatedState, object_id: int) -> bool:
-    """Make an object due for a comparison if it exists and is of a user's class, and return whether it is."""
+    """Record that code of an object has run. If it is of a user's class, the object becomes due for a comparison."""
+    if method in state.ran.get(object_id, ()):
+        return
     record = state.objects.record(object_id)
     if record is None or record.code.is_shipped:
-        return False
-    state.uncompared[object_id] = None
+        return
+    state.ran.setdefault(object_id, {})[method] = None
     if state.compare_at_ns is None:
         state.compare_at_ns = state.time_ns + _DELAY_NS
-    elif len(state.uncompared) >= _MANY_OBJECTS:
+    elif len(state.ran) >= _MANY_OBJECTS:
         state.compare_at_ns = min(state.compare_at_ns, state.time_ns)
-    return True
 
 
 def checkpoint(state: ReplicatedState, *, samples_all: bool) -> DigestReport:
-    """Return the digests of the replies since the last checkpoint, and of the objects that are due for a comparison.
+    """Return the digests of the objects that are due for a comparison.
 
     With ``samples_all`` a sample of all other objects is digested too. Every replica must get the same report.
     """
     slot, objects = state.next_slot, state.objects
     sampled = objects.instances(slot, _SAMPLED_OBJECTS) if samples_all else []
     budgets = {info.object_id: _SAMPLED_BUDGET for info, _ in sampled}
-    for object_id in state.uncompared:
-        budgets[object_id] = max(_SHARED_BUDGET // len(state.uncompared), budgets.get(object_id, _LEAST_BUDGET))
+    for object_id in state.ran:
+        budgets[object_id] = max(_SHARED_BUDGET // len(state.ran), budgets.get(object_id, _LEAST_BUDGET))
     sampler, digests = Sampler(slot), []
     for record in filter(None, map(objects.usable, sorted(budgets))):
         info = record.info
         mark(info.object_id, "__getstate__", FaultKind.PICKLING)
         found = sampler.digest_of_state(record.instance, budgets[info.object_id])
-        digests.append(ObjectDigest(info.object_id, info.class_name, found, info.name))
+        ran = tuple(state.ran.get(info.object_id, ()))
+        digests.append(ObjectDigest(info.object_id, info.class_name, found, info.name, ran, record.reads))
     rest = (state.time_ns, state.wall_ns, state.last_token, state.next_session, state.n_parked, len(state.sessions))
     of_rest = sampler.digest((*rest, len(state.keys)), 100)
-    report = DigestReport(slot, state.digest_slot, tuple(digests), state.reply_digests.take(), of_rest)
+    report = DigestReport(slot, tuple(digests), of_rest)
     begin_anew(state)
     return report
 
 
 def begin_anew(state: ReplicatedState) -> None:
     """Let the next checkpoint cover only the calls from now on."""
-    state.reply_digests.take()
-    state.digest_slot, state.uncompared, state.compare_at_ns = state.next_slot, {}, None
+    state.ran, state.compare_at_ns = {}, None

@@ -291,7 +291,6 @@ class Lifecycle:
 
     def _forget_key(self, info: ObjectInfo) -> None:
         state = self._calls.state
-        state.reply_digests.pass_to_family(info)
         if info.family in state.rounds:
             state.rounds[info.family].called.pop(info.object_id, None)
 

@@ -4,13 +4,14 @@ A verdict takes effect just before the entry at fault. It has the mildest of the
 
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
-- The object's group is frozen, if the group's state cannot be saved, loaded or replayed, or has diverged.
+- The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
 
-A fault may also appear when the log is *replayed*, for example after a library has changed. The calls that this fault
-stops were answered long ago, and must not be lost. These **kept calls** are stored in an **incident**: a snapshot from
-before the first fault, and the log up to the last slot that may have been answered. Resuming an object replays that log
-in a temporary state machine, with the timers, sessions and cancellations of that time, and copies the object from
-there. Upgrading the object does the same, with the new class from the slot of the fault on.
+A fault may also appear when the log is *replayed*, for example after a library has changed: a call crashes, raises,
+or gets another reply. The calls that this fault stops were answered long ago, and must not be lost. These **kept
+calls** are stored in an **incident**: a snapshot from before the first fault, and the log up to the last slot that may
+have been answered. Resuming an object replays that log in a temporary state machine, with the timers, sessions and
+cancellations of that time, and copies the object from there. Upgrading the object does the same, with the new class
+from the slot of the fault on. Both fail if a kept call gets another reply than it had, unless the upgrade is forced.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
+    SECOND_EDITION,
     Batch,
     Call,
     Command,
@@ -60,10 +62,14 @@ from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, va
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
 #: The kinds of fault that would recur if only one object were suspended, so that its whole group must be frozen.
-_OF_GROUP = (FaultKind.PICKLING, FaultKind.UNPICKLING, FaultKind.HOOK)
+_OF_GROUP = (FaultKind.PICKLING, FaultKind.UNPICKLING, FaultKind.HOOK, FaultKind.REPLY)
 _KEPT = OutcomeUnknown(
     "The object was quarantined while the log was replayed. This call is kept, and takes effect when the object is "
     "resumed or upgraded: do not repeat it."
+)
+_OTHER_REPLIES = (
+    "The usual causes are the order of a set, a @readonly method that changes the object, and another version of a "
+    "library. To go on although callers were told something else, use concoord.upgrade(..., force=True)."
 )
 #: Objects whose finalizers crash or hang. This list keeps them alive, so that the finalizers never run.
 _never_finalized: list[Any] = []
@@ -340,9 +346,9 @@ class Quarantines:
                 case.component = min(components)
 
     def _close(self, incident: int) -> None:
-        """Stop adding slots to an ``Incident``, and detach it from the objects that have no calls to replay."""
+        """Stop adding slots to an ``Incident``, and detach it from the objects that have nothing to replay or check."""
         cases = [case for case in self._state.cases.values() if case.incident == incident]
-        called = {case.component for case in cases if case.calls}
+        called = {case.component for case in cases if case.calls or case.verdict.kind is FaultKind.REPLY}
         for case in cases:
             if case.component not in called:
                 case.incident = 0
@@ -444,7 +450,9 @@ class Quarantines:
         incident = self._state.incidents[key]
         verdicts = []
         for verdict in incident.verdicts:
-            if verdict.answered_below != key or not verdict.keeps_calls:
+            # A replica that could not roll back to the first verdict may have added another, which ends later.
+            is_added = verdict.answered_below > key and self._calls.edition > SECOND_EDITION
+            if not verdict.keeps_calls or (verdict.answered_below != key and not is_added):
                 verdicts.append(verdict)
             elif others := tuple(each for each in verdict.objects if each not in component):
                 verdicts.append(replace(verdict, objects=others))
@@ -461,9 +469,13 @@ class Quarantines:
             to_replay = _with_upgrade(temporary.calls, batches, upgrade, next(own, component[object_id].verdict))
         for index, batch in enumerate(to_replay):
             temporary.apply_batch(replayed.next_slot, batch, verdicts)
-            for fault in temporary.take_applied().raised:
+            applied = temporary.take_applied()
+            for fault in applied.raised:
                 if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
                     raise CannotExecute(fault)
+            for fault in () if upgrade is not None and upgrade.force else applied.differing:
+                if fault.objects[0] in component:
+                    raise CannotExecute(replace(fault, cause=f"failed: {fault.method} {fault.cause}. {_OTHER_REPLIES}"))
         existing = set(filter(self._objects.info, component))
         for each in sorted(
             {min(existing.intersection(replayed.objects.group_of(each)), default=each) for each in existing}
@@ -574,9 +586,14 @@ def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
     """Return the error that calls of a quarantined object get. ``others`` counts the objects that share its state."""
     target = "handle" if info.name is None else repr(info.name)
     upgraded = repr(split_name(info.name or "")[0]) if info.subscript else target
-    sharing = f" So are the objects that share state with it ({others})." if others else ""
+    sharing = (
+        f" So are the objects that may share state with it ({others}): passing one object to a method of another joins "
+        f"them into a group for good. If you delete this one, resume any of the others."
+    ) * bool(others)
     calls = ""
-    if verdict.keeps_calls:
+    if verdict.kind is FaultKind.REPLY:
+        calls = f" All answered calls are kept. {_OTHER_REPLIES}"
+    elif verdict.keeps_calls:
         calls = " Its data and all answered calls are kept; if a library has changed, put back what is missing."
     elif verdict.method == snapshot.REFUSED:
         calls = " After an upgrade of any object in its group, it has None in place of a generator, a file or the like."

@@ -1,68 +1,71 @@
-"""Running digests of the replies since the last ``DigestReport``.
+"""Digest the replies of each slot, and check them against the leader's digests in the log (Rule R25).
 
-They are part of the replicated state: a replica that is restored between two reports must continue from the same
-digests.
+The leader logs its digests in a later batch. Until then a replica's own digests are part of its state, so that a
+snapshot from between the two slots does not escape the check.
+
+Only groups with code of a user's are digested. The shipped classes answer by the log alone, whatever is installed.
 """
 
 from __future__ import annotations
 
-import re
-import zlib
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
-from concoord_ray.pickling.comparing import Sampler
-from concoord_ray.protocol.commands import ObjectInfo, Outcome
-from concoord_ray.protocol.results import ReplyDigest
-from concoord_ray.runtime.introspection import type_name
+from concoord_ray.pickling.comparing import ResultSampler
+from concoord_ray.pickling.digest import PLAIN
+from concoord_ray.pickling.exceptions import error_summary
+from concoord_ray.protocol.commands import FaultKind, Outcome, ReplyDigests, Verdict, encode_plain
+from concoord_ray.runtime.introspection import identity
+from concoord_ray.store.groups import Group
+from concoord_ray.store.sessions import Answer
+from concoord_ray.store.table import ObjectTable
 
-#: The digest of a result, or of an exception's arguments, covers at most this many of the values in it.
-REPLY_NODES = 64
-#: Reads an exception's real ``args``, even if a user's class overrides that attribute.
-_ARGS: Any = vars(BaseException)["args"]
-_ADDRESS = re.compile(r"\b0x[0-9a-fA-F]{6,}")
-
-
-class ReplyDigests(msgspec.Struct, array_like=True):
-    """A running digest of replies for each (class, method, object). Those beyond ``limit`` share one digest."""
-
-    limit: int = 4096
-    #: By class, method and object.
-    running: dict[tuple[str, str, int], int] = {}
-
-    def add(self, class_name: str, method: str, reply: bytes, object_id: int) -> bool:
-        """Add a reply, in the form that ``reply_digest`` returns. Return False if that method of the object had one."""
-        running = self.running
-        key = class_name, method, object_id
-        is_first = key not in running
-        if is_first and len(running) >= self.limit:
-            key = "", "", 0
-        running[key] = zlib.crc32(reply, running.get(key, 0))
-        return is_first
-
-    def pass_to_family(self, info: ObjectInfo) -> None:
-        """Move the digests of a key's object to its family, so that a dropped object leaves nothing in the state."""
-        for method in info.methods:
-            if (digested := self.running.pop((info.class_name, method, info.object_id), None)) is not None:
-                self.add(info.class_name, method, digested.to_bytes(4, "big"), info.family)
-
-    def take(self) -> tuple[ReplyDigest, ...]:
-        """Return the digests, sorted by class, method and object, and start anew."""
-        running, self.running = self.running, {}
-        return tuple(ReplyDigest(key[0], key[1], running[key], key[2]) for key in sorted(running))
+#: The digest of a result covers at most this many of the values in it, unless it is a flat list or tuple.
+_RESULT_BUDGET = 64
+_CAUSE = "answers differently in a replay than it did when it was called"
 
 
-def reply_digest(outcome: Outcome, payload: bytes, result: Any, *, seed: int) -> bytes:
-    """Return the digest of a reply. It never depends on the bytes of a pickle, which differ between equal values.
+class SlotReplies(msgspec.Struct, array_like=True, gc=False):
+    """What this replica has replied in one slot."""
 
-    ``result`` is what a method returned (``Outcome.VALUE``) or raised (``Outcome.RAISED``); other outcomes ignore it.
-    A large result is only sampled, and ``seed`` chooses the sample. Memory addresses in the text of an exception are
-    ignored: they come from a default ``repr``, and say nothing about the state.
-    """
-    if outcome is Outcome.PLAIN or outcome is Outcome.REFUSED:
-        return payload
-    if outcome is Outcome.RAISED and issubclass(type(result), BaseException):
-        args = [_ADDRESS.sub("0x", arg) if type(arg) is str else arg for arg in _ARGS.__get__(result)]
-        result = [type_name(type(result)), args]
-    return Sampler(seed).digest(result, REPLY_NODES)
+    digests: ReplyDigests
+    #: The index of the first entry in which a method has replied, by object id and method.
+    entries: dict[tuple[int, str], int]
+
+    def summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:
+        """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.
+
+        No digest depends on the bytes of a pickle, which differ between equal values. An exception counts by the name
+        of its class, because its text may have a memory address, or be worded otherwise by another Python.
+        """
+        if answer is None:
+            return b"waits"
+        if answer.outcome is Outcome.RAISED:
+            return error_summary(answer.payload).partition(":")[0].replace(" ", ".").rpartition(".")[2].encode()
+        if (type(result) is tuple or type(result) is list) and PLAIN.issuperset(map(identity, map(type, result))):
+            with contextlib.suppress(OverflowError, UnicodeEncodeError):  # MessagePack cannot express these.
+                return encode_plain(result)
+        records = (objects.group(object_id) or Group()).objects.values()
+        sampler = ResultSampler(self.digests.slot, (each.instance for each in records))
+        summary = sampler.digest(result, _RESULT_BUDGET)
+        if sampler.versions:
+            self.digests.versions.setdefault(object_id, {}).update(sampler.versions)
+        return summary
+
+    def faults(self, logged: ReplyDigests, objects: ObjectTable) -> Iterator[Verdict]:
+        """Yield a fault for each object that has replied otherwise than on the leader.
+
+        An object that is deleted or quarantined by now is left out: it is not served, and may have skipped calls.
+        """
+        own = self.digests
+        for object_id, digest in own.by_object.items():
+            if logged.by_object.get(object_id, digest) == digest or (record := objects.usable(object_id)) is None:
+                continue
+            theirs = logged.versions.get(object_id, {})
+            if all(theirs.get(name, version) == version for name, version in own.versions.get(object_id, {}).items()):
+                entries = {method: entry for (each, method), entry in self.entries.items() if each == object_id}
+                methods = " or ".join(f"{record.info.class_name}.{method}" for method in entries)
+                yield Verdict((object_id,), methods, _CAUSE, own.slot, min(entries.values()), FaultKind.REPLY)

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.machine.reply_digests import ReplyDigests
+from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import FIRST_EDITION, Batch, HandleRef, Outcome, Verdict
@@ -86,9 +86,6 @@ class _PlainState(msgspec.Struct, kw_only=True):
     resized_slot: int = -1
     #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
     stop_sign: bytes = b""
-    #: The slot of the last ``DigestReport``, and the digests of the replies since.
-    digest_slot: int = 0
-    reply_digests: ReplyDigests = msgspec.field(default_factory=ReplyDigests)
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
     #: The highest ``Batch.edition`` so far.
     edition: int = FIRST_EDITION
@@ -96,8 +93,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
-    #: The objects of users' classes whose code has run since the last ``DigestReport``, and when to compare them.
-    uncompared: dict[int, None] = {}
+    #: The methods of users' classes that have run since the last ``DigestReport``, by object id, and when to compare.
+    ran: dict[int, dict[str, None]] = {}
     compare_at_ns: int | None = None
     #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
     kept_until_ns: dict[str, int] = {}
@@ -107,6 +104,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
     lead_ns: int = 0
     group_leads_ns: dict[int, int] = {}
+    #: By slot, the replies whose digests the leader has yet to log.
+    unchecked: dict[int, SlotReplies] = {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True):

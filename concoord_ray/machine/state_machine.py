@@ -26,7 +26,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
-from concoord_ray.machine.checkpoints import begin_anew, checkpoint, compare_soon, note_run
+from concoord_ray.machine.checkpoints import begin_anew, checkpoint
 from concoord_ray.machine.families import Families
 from concoord_ray.machine.freezing import freeze, keep_release
 from concoord_ray.machine.idle_keys import IdleKeys
@@ -34,7 +34,6 @@ from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
 from concoord_ray.machine.reads import answer_read, uses_of_session
-from concoord_ray.machine.reply_digests import reply_digest
 from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
@@ -47,7 +46,6 @@ from concoord_ray.protocol.commands import (
     FIRST_EDITION,
     LARGE_BYTES,
     NO_SLOT_AFTER,
-    PLAIN,
     Acknowledge,
     Batch,
     Call,
@@ -68,9 +66,9 @@ from concoord_ray.protocol.commands import (
     LinkParts,
     ObjectInfo,
     OpenSession,
-    Outcome,
     Quarantine,
     Reinstate,
+    ReplyDigests,
     Resize,
     Resume,
     SetLease,
@@ -97,7 +95,6 @@ from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 _TOKENS_IN_LOG = 1 << 24
 #: How many recoveries the state remembers.
 _RECOVERIES_KEPT = 100
-_OUTCOME_BYTES = {outcome: bytes((outcome,)) for outcome in Outcome}
 
 #: Executes a command, given its session and seq. Returns the answer, or None if the call is parked or answered already.
 _CommandHandler = Callable[[Session, int, Any], "Answer | None"]
@@ -227,9 +224,20 @@ class StateMachine:
         if batch.stop_sign:
             state.stop_sign = batch.stop_sign
         state.next_slot = slot + 1
+        for logged in batch.replied:
+            self.check_replies(logged)
         samples_all = not state.next_slot % self._config.digest_interval_slots
         if samples_all or batch.compares:
             self._digest_state(samples_all=samples_all)
+
+    def check_replies(self, logged: ReplyDigests) -> None:
+        """Check this replica's replies in a slot against the leader's. Faults go to ``Applied.differing``."""
+        state = self.calls.state
+        own = state.unchecked.pop(logged.slot, None)
+        if own is not None and own.digests.by_object != logged.by_object:
+            self.calls.applied.differing += own.faults(logged, state.objects)
+        while state.unchecked and (slot := next(iter(state.unchecked))) < logged.slot:  # The leader has none for it.
+            del state.unchecked[slot]
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call."""
@@ -239,6 +247,7 @@ class StateMachine:
         applied.next_slot, applied.time_ns, applied.waiters = state.next_slot, state.time_ns, state.n_parked
         applied.last_token, applied.wall_ns = state.last_token, state.wall_ns
         applied.compare_at_ns = state.compare_at_ns
+        applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
             applied.is_alarm_next = state.timers.is_alarm_next()
@@ -285,7 +294,7 @@ class StateMachine:
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.calls):
             report = checkpoint(state, samples_all=samples_all)
-        if state.edition == EDITION:  # Else some replies may have been digested by an earlier release, in its own way.
+        if state.edition == EDITION:  # Else the replicas may have begun with snapshots that list other objects as due.
             self.calls.applied.digests.append(report)
 
     # Entries.
@@ -417,33 +426,24 @@ class StateMachine:
         """Return the answer to a call whose method has run, or None if the call is parked or answered already."""
         state = self.calls.state
         if seq in session.answers:
-            note_run(state, object_id, method)
             state.grants.pop((session.id, seq), None)
             return None  # The call parked, and its own method then woke it, which stored the answer.
         if result is PARKED:
-            note_run(state, object_id, method)
+            self.calls.note_reply(object_id, method, None)
             if seq in session.parked:
                 return None
             return raised(RuntimeError(f"{method} returned PARKED, but nothing was parked by this call"))
         if seq in session.parked:
-            note_run(state, object_id, method)
+            self.calls.note_reply(object_id, method, None)
             self.calls.withdraw((session.parked[seq],))
             if type(result) is not Answer:
                 text = f"{method} must return what the blocking operation returned, since its caller has to wait"
                 return raised(RuntimeError(text))
         # Not isinstance: that would run code of the result's class, which may be a user's.
         answer = result if type(result) is Answer else state.objects.result(object_id, result)
-        if answer.outcome is PLAIN:
-            summary = answer.payload
-        # The result is already pickled, and pickles of equal values can differ. So digest only the outcome.
-        elif answer is result:
-            summary = b""
+        if answer is result:
             self.calls.note_error(object_id, method, answer)
-        else:
-            summary = reply_digest(answer.outcome, answer.payload, result, seed=state.next_slot)
-        summary = _OUTCOME_BYTES[answer.outcome] + summary
-        if state.reply_digests.add(state.objects.class_name(object_id), method, summary, object_id):
-            compare_soon(state, object_id)
+        self.calls.note_reply(object_id, method, answer, result)
         return answer
 
     # Commands about sessions and about the ensemble.
@@ -509,6 +509,9 @@ class StateMachine:
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
             effects = ReadEffects(self.calls, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
+            record = state.objects.record(command.object_id)
+            if record is not None and command.method not in record.reads and command.method in record.info.methods:
+                record.reads += (command.method,)
             try:
                 result = state.objects.call(context, command)
             except MissingCode as error:
@@ -555,6 +558,7 @@ class StateMachine:
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, calls, skip)
         calls.applied.quarantined = self.quarantined
+        calls.applied.replied = [each.digests for each in state.unchecked.values()]
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 

@@ -1,4 +1,4 @@
-"""Tell whether values in different processes are equal: the states of replicas, and the arguments of keyed calls.
+"""Tell whether values in different processes are equal: states and results of replicas, and arguments of keyed calls.
 
 Both kinds of digest read an object by one rule, ``_ContentWalk.contents``. An object consists of all that its pickle
 would carry, with two exceptions. A cached property is no part of it. And an array, a table or a tensor consists of its
@@ -6,8 +6,8 @@ items and labels, however they are stored (``libraries``).
 
 They differ in which mistake is the worse one:
 
-- A ``Sampler`` must never find equal states different, since an object would be quarantined. So it leaves out whatever
-  it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget.
+- A ``Sampler`` must never find equal values different, since a repair or a quarantine would follow. So it leaves out
+  whatever it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget.
 - ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
   ``==`` ignores too, and raises if there is something that it cannot read.
 """
@@ -18,11 +18,13 @@ import copy
 import copyreg
 import dis
 import enum
+import functools
 import hashlib
 import math
 import re
+import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from itertools import islice
 from types import CodeType, FunctionType, ModuleType
@@ -34,7 +36,7 @@ from typing_extensions import override
 from concoord_ray.pickling import generators
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
-from concoord_ray.pickling.libraries import READERS, Items, counts_as
+from concoord_ray.pickling.libraries import READERS, SAMPLE_READERS, Items, counts_as
 from concoord_ray.pickling.versions import goes_by_value, name_of
 from concoord_ray.runtime.introspection import identity, summary_of, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -43,11 +45,14 @@ from concoord_ray.runtime.limits import is_out_of_memory
 _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
+#: The budget for a result that has a table in it.
+_TABLE_BUDGET = 1000
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 #: Where pydantic 2 and 1 note which fields were given.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
 _UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
 _LAZY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
+_PRIVATE = re.compile(r"_[^_]")
 
 
 class Unreadable(ValueError):
@@ -59,6 +64,7 @@ class _ContentWalk(Walk):
 
     #: The function of ``libraries`` for each class that was met, by the identity of the class.
     _readers: dict[int, Callable[[Any], list[Any]] | None]
+    _readers_by_name = READERS
 
     def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
         """Return the values that an object consists of, except for a container's items. Raises as pickle would."""
@@ -74,7 +80,7 @@ class _ContentWalk(Walk):
         if cls.__name__ in generators.TYPE_NAMES and (place := generators.place_of(value)):
             return [place]
         if identity(cls) not in self._readers:
-            self._readers[identity(cls)] = _reader_of(counts_as(cls))
+            self._readers[identity(cls)] = _reader_of(counts_as(cls), self._readers_by_name)
         if (read := self._readers[identity(cls)]) is not None:
             return read(value)
         if kind.base in COLLECTIONS:
@@ -114,12 +120,12 @@ class _ContentWalk(Walk):
         return True
 
 
-def _reader_of(cls: type) -> Callable[[Any], list[Any]] | None:
+def _reader_of(cls: type, readers: dict[str, Callable[[Any], list[Any]]]) -> Callable[[Any], list[Any]] | None:
     """Return the function of ``libraries`` for a class. None if it has none, or a user's subclass pickles itself."""
     pickled_by: set[str] = set()
     for base in cls.__mro__:
         package, _, name = type_name(base).partition(".")
-        read = READERS.get(f"{package}.{name.rpartition('.')[2]}" if name else f"builtins.{package}")
+        read = readers.get(f"{package}.{name.rpartition('.')[2]}" if name else f"builtins.{package}")
         if read is not None:
             return read if pickled_by <= {package} else None
         if not _PICKLING.isdisjoint(vars(base)):
@@ -148,6 +154,8 @@ def _hash(tokens: list[bytes]) -> bytes:
 
 class Sampler(_ContentWalk):
     """Computes the digests that replicas compare. ``digest.digest`` explains the budget, the seed and what counts."""
+
+    _readers_by_name = SAMPLE_READERS
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, lambda _: None)
@@ -223,6 +231,74 @@ class Sampler(_ContentWalk):
             left -= self.add(each, max(1, left // (unread + 1) if identity(type(each)) in PLAIN else left // unread))
             unread -= identity(type(each)) not in PLAIN
         return budget - left
+
+
+class ResultSampler(Sampler):
+    """Computes the digest of a result. It goes into the log, and may be compared years later with other libraries.
+
+    An object is quarantined if equal results get different digests. So neither the order of a dict counts, nor the
+    module of a class, nor the private attributes of a library's object, which are often caches.
+    """
+
+    def __init__(self, seed: int, replicated: Iterable[Any]) -> None:
+        """``replicated`` are the objects that reach the caller as handles, so that their state is no part of it."""
+        super().__init__(seed)
+        self._replicated = replicated
+        #: The versions of the packages whose pickles were read. With other versions, equal values may look different.
+        self.versions: dict[str, str] = {}
+        self._has_table = False
+
+    @override
+    def digest(self, value: Any, budget: int) -> bytes:
+        """Give a result with a table a larger budget, because its labels alone use up a small one."""
+        found = super().digest(value, budget)
+        return super().digest(value, _TABLE_BUDGET) if self._has_table else found
+
+    @functools.cached_property
+    def _handles(self) -> set[int]:
+        return set(map(identity, self._replicated))
+
+    @override
+    def _name(self, cls: type) -> str:
+        return counts_as(cls).__name__
+
+    @override
+    def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
+        if identity(value) in self._handles:
+            return []
+        found, versions = super().contents(value, kind), _versions_of(type(value))
+        if self._readers.get(identity(type(value))) is None:
+            self.versions.update(versions)
+        elif not versions.keys().isdisjoint(("pandas", "polars", "pyarrow")):
+            self._has_table = True
+            if "pandas" in versions:  # Its major versions store texts and times in other types.
+                self.versions["pandas major"] = versions["pandas"].partition(".")[0]
+        return found
+
+    @override
+    def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
+        if type(state) is dict and _versions_of(type(value)).keys() - {"python"}:
+            kind = kind._replace(cached=kind.cached.union(filter(_PRIVATE.match, map(str, state))))
+        return super()._attributes(value, state, kind)
+
+    @override
+    def _add_entries(self, base: str, value: Any, budget: int) -> int:
+        if not issubclass(type(value), dict) or base == "collections.OrderedDict":
+            return super()._add_entries(base, value, budget)
+        if set(map(type, dict.keys(value))) in ({str}, {int}):
+            return super()._add_entries("dict", dict(sorted(dict.items(value))), budget)
+        return self._add_set(dict.__len__(value), dict.items(value), budget)
+
+
+def _versions_of(cls: type) -> dict[str, str]:
+    """Return the versions of the packages that define a class and its bases. The standard library is "python"."""
+    versions = {}
+    for package in {str(base.__module__).partition(".")[0] for base in cls.__mro__[:-1]}:
+        if package in sys.stdlib_module_names:
+            versions["python"] = str(sys.version_info.minor)
+        elif type(version := getattr(sys.modules.get(package), "__version__", None)) is str:
+            versions[package] = version
+    return dict(sorted(versions.items()))
 
 
 def _last_items(base: str, value: Any) -> list[Any] | None:

@@ -1,4 +1,4 @@
-"""Read the arrays, tables and tensors of NumPy, pandas, pyarrow and PyTorch by what they mean, for digests.
+"""Read the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch by what they mean, for digests.
 
 The pickles of these values show how they lie in memory: strides, blocks, chunks, padding, whatever is under a missing
 item, and caches. All that differs between equal values, and may change in a snapshot or by a mere read. Their texts and
@@ -246,6 +246,17 @@ def _arrow_items(part: Any) -> list[Any]:
     ]
 
 
+# polars.
+
+
+def _polars_frame(value: Any) -> list[Any]:
+    return [Items(value.width, lambda start, stop: value.get_columns()[start:stop], _COLUMNS)]
+
+
+def _polars_series(value: Any) -> list[Any]:
+    return [value.name, Items(len(value), lambda start, stop: value.slice(start, stop - start).to_list())]
+
+
 #: The reader for each class and its subclasses, by the package and the name of the class. Versions of a package
 #: keep their classes in different modules.
 READERS: dict[str, Callable[[Any], list[Any]]] = {
@@ -268,3 +279,5 @@ READERS: dict[str, Callable[[Any], list[Any]]] = {
     "pyarrow.ChunkedArray": _arrow_array,
     "pyarrow.Scalar": lambda value: [sys.modules["pyarrow"].array([value], value.type)],
 }
+#: The readers for samples. The fingerprints of calls are stored, so they go on reading polars by its pickles.
+SAMPLE_READERS = {**READERS, "polars.DataFrame": _polars_frame, "polars.Series": _polars_series}

@@ -53,9 +53,9 @@ Snapshots:
 - R15. Followers take the regular snapshots. The leader takes them too while it has fewer than two followers.
   With ``storage=`` it always takes a few, because each replica's disk must restore the ensemble by itself.
 - R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A second after a call to
-  an object of a user's class, the leader proposes a slot at which they compare that object. A replica that differs from
-  a majority of all replicas restores a snapshot from that majority. If no majority agrees, or none has reported in
-  time, the objects that differ are quarantined. The log and the status tell of every difference.
+  an object of a user's class, the leader proposes a slot at which they compare that object. A follower that differs
+  from the leader restores the leader's snapshot, because that state has given the answers, and the status gets a note.
+  A difference of states alone quarantines nothing.
 
 Waiting calls:
 
@@ -85,4 +85,8 @@ Faults of user code:
 - R24. The log may be replayed with other versions of libraries than it first ran with. So batches record which earlier
   calls raised on the leader, and a call that raises only in a replay is a fault. To keep replays short, snapshots also
   become due by age, and an orderly stop leaves a snapshot with nothing to replay.
+- R25. The leader puts digests of its replies into its next batch, or into one of their own if no call follows. Every
+  execution of a slot is checked against them, and a reply that differs is a fault of its object. So the replica takes
+  the snapshot of one that has passed the slot (Rule R21), or else the object is quarantined with its calls kept (Rule
+  R22). If a leader dies before it has logged its last digests, the next one logs its own for those slots.
 """

@@ -72,6 +72,8 @@ class FaultKind(IntEnum):
     REPLAY = 5
     #: A hook of a primitive, such as the one for an ended session. Hooks stop running only if the group is frozen.
     HOOK = 6
+    #: A method that has run to its end, but has replied otherwise than on the leader (Rule R25).
+    REPLY = 7
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
@@ -95,7 +97,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="t
     answered_below: int = 0
     #: Whether those calls were probably answered. They are then stored, and run when the objects resume (Rule R22).
     keeps_calls: bool = False
-    #: After a divergence, the replica whose state all others restore. Otherwise None.
+    #: The replica whose state all others restore (Rule R23), or None.
     source: Member | None = None
 
     def __str__(self) -> str:
@@ -115,6 +117,16 @@ class Quarantine(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         name = f"#{self.object_id}" if self.name is None else repr(self.name)
         return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
+
+
+class ReplyDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The digests of the replies in one slot (Rule R25)."""
+
+    slot: int
+    #: One digest of all replies of an object, by its id.
+    by_object: dict[int, int]
+    #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
+    versions: dict[int, dict[str, str]]
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -144,6 +156,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Whether the replicas compare their states after this slot (Rule R16). The leader decides it, so that even
     #: replicas that have diverged report on the same slot.
     compares: bool = False
+    #: The leader's digests of its replies in earlier slots, in order.
+    replied: tuple[ReplyDigests, ...] = ()
 
 
 class _Outline(Batch, frozen=True):
@@ -382,7 +396,7 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     migrate: bytes = b""
     #: New versions of the classes whose instances the object stores, pickled, by class id.
     classes: dict[bytes, bytes] = {}
-    #: Whether to upgrade even if the object has, or has had, these versions.
+    #: Whether to upgrade even if the object has, or has had, these versions, or its kept calls get other replies.
     force: bool = False
     #: Like ``classes``, but found by the caller's process instead of named by the user. A change in these classes alone
     #: does not count as a new version of the object.

@@ -6,7 +6,7 @@ from typing import Union
 
 import msgspec
 
-from concoord_ray.protocol.commands import Reading, Verdict
+from concoord_ray.protocol.commands import Reading, ReplyDigests, Verdict
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.results import Applied
 
@@ -29,6 +29,8 @@ class Execute(_JobMessage, tag=1):
     #: Whether to exempt all objects that exist at the end of this job from garbage collection, for good. It is set
     #: after a finalizer has crashed or hung during a collection.
     keeps_garbage: bool = False
+    #: The leader's digests of the replies in these slots, by slot, as far as later slots have brought them already.
+    replied: dict[int, ReplyDigests] = {}
 
 
 class Executed(_JobMessage, tag=2):

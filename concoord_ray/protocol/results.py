@@ -8,21 +8,8 @@ from concoord_ray.errors import (
     FrameTooLarge,
 )
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Member
-from concoord_ray.protocol.commands import Quarantine, Verdict
+from concoord_ray.protocol.commands import Quarantine, ReplyDigests, Verdict
 from concoord_ray.protocol.messages import Reply
-
-
-class ReplyDigest(msgspec.Struct, frozen=True, array_like=True):
-    """A digest of all replies of one object's method, in order.
-
-    The number of digests is limited. All methods beyond the limit share one digest, whose names are empty.
-    """
-
-    class_name: str
-    method: str
-    digest: int
-    object_id: int
 
 
 class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
@@ -32,33 +19,33 @@ class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
     class_name: str
     digest: bytes
     name: str | None = None
+    #: The suspects if the digests differ: the methods that have run since the last report, and the reads that have
+    #: run on this replica.
+    ran: tuple[str, ...] = ()
+    reads: tuple[str, ...] = ()
 
 
 class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
-    """One replica's digests at one slot, sent to the leader.
-
-    Every slot below ``slot`` is applied; ``since`` is the ``slot`` of this replica's previous report.
-    """
+    """One replica's digests of the state with all slots below ``slot``, sent to the leader."""
 
     slot: int
-    since: int
     objects: tuple[ObjectDigest, ...]
-    replies: tuple[ReplyDigest, ...]
     #: Digest of everything else: sessions, fencing tokens, time.
     rest: bytes
 
 
 class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field="type"):
-    """Leader to replica: your state at ``slot`` is not the majority's. Restore a snapshot of one of ``sources``."""
+    """Leader to follower: your state at ``slot`` is not mine. Restore a snapshot of mine."""
 
     slot: int
-    sources: tuple[Member, ...]
 
 
 class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type", order=True):
-    """Leader to replicas: the states differed at ``slot``. Keep ``text`` for the status, which so outlives a leader."""
+    """To all replicas: the replicas differed at ``slot``. Keep ``text`` for the status, which so outlives a leader."""
 
     slot: int
+    #: The class or method concerned. There is one note for each subject.
+    subject: str
     text: str
 
 
@@ -116,6 +103,11 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     wall_ns: int = 0
     #: The ensemble time at which the replicas should compare their states; None if no user's object waits for that.
     compare_at_ns: int | None = None
+    #: This replica's digests of the replies in these slots, and the first slot whose digests are not in the log yet.
+    replied: list[ReplyDigests] = []
+    unchecked_slot: int = 0
+    #: One fault for each slot and object whose replies are not those in the log (Rule R25).
+    differing: list[Verdict] = []
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

@@ -190,9 +190,17 @@ class ReplicaRole(ParticipantHandler):
         return Chain(self._config.archive, self.participant.boot.name).bucket
 
     def stop_serving(self) -> int:
-        """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
-        self._is_ending = True
-        return 0 if self._service is None else self._service.applied_slot
+        """Stop serving clients for good, and return the slot below which this replica may have answered calls.
+
+        A leader logs the digests of its last replies, and counts that slot too, so that the others check theirs.
+        """
+        self._is_ending, service = True, self._service
+        if service is None:
+            return 0
+        service.log_replies(time.monotonic())
+        self.participant.fail_stop.step(self._perform)
+        is_logging = service.replica.is_leader and service.unchecked
+        return service.replica.leader.next_slot if is_logging else service.applied_slot
 
     async def save(self, slot: int) -> None:
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot."""
@@ -200,19 +208,22 @@ class ReplicaRole(ParticipantHandler):
         if service is None or self._supervisor is None:
             return
         until_s = time.monotonic() + _CATCH_UP_S
-        while service.applied_slot < slot and time.monotonic() < until_s:  # noqa: ASYNC110
+        while (service.applied_slot < slot or service.state.verdicts.fault) and time.monotonic() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         store.schedule.want(slot := service.applied_slot)
         self.participant.fail_stop.step(self._wake)
         while not store.has(slot):
-            if store.fault or service.state.trials.failure or service.state.is_wrong or self.participant.fault:
+            is_stuck = service.state.is_wrong or service.state.verdicts.fault
+            if store.fault or service.state.trials.failure or is_stuck or self.participant.fault:
                 return
             await asyncio.sleep(TICK_INTERVAL_S)
 
     def hand_over(self, index: int) -> bool:
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
         self.participant.fail_stop.step(self._wake)
+        if self._service is not None:
+            self._service.log_replies(time.monotonic())
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
         self.participant.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
@@ -384,7 +395,7 @@ class ReplicaRole(ParticipantHandler):
             memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
-            divergences=tuple(service.state.divergences),
+            divergences=tuple(service.state.divergences.values()),
             clock_jumps=self._monitor.clock_jumps,
             lagging=service.replica.lagging,
             decided_slot=service.replica.read_barrier,
@@ -440,8 +451,8 @@ class ReplicaRole(ParticipantHandler):
             if outputs.send:
                 self._peer_sender.send(outputs.send, time.monotonic())
                 self._coalescer.flush()  # The acceptors can begin while this step ends.
-        if service.state.install is not None or service.state.discard_saved:
-            self._replace_state(service, supervisor)
+        if service.state.install is not None:
+            self._replace_state(service, supervisor, service.state.install)
         if self._held or replica.learner.next_slot < replica.leader.adopted_below:
             decisions = self._hold(decisions, replica)
         if decisions or service.readings.ready:
@@ -470,14 +481,11 @@ class ReplicaRole(ParticipantHandler):
         held, self._held = self._held, []
         return held
 
-    def _replace_state(self, service: Service, supervisor: Supervisor) -> None:
-        """Restore a snapshot that another replica has sent, and discard saved snapshots whose state is wrong."""
-        if service.state.install is not None:
-            supervisor.restore(service.state.install)
-            service.state.install, self._held = None, []
-        if service.state.discard_saved:
-            service.state.discard_saved = False
-            self._snapshot_store.discard()
+    def _replace_state(self, service: Service, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
+        """Restore a snapshot. If it is another replica's, write one soon, since the disk may have a wrong state."""
+        supervisor.restore(snapshot)
+        service.state.install, self._held, service.unchecked = None, [], {}
+        self._snapshot_store.schedule.want(header(snapshot).next_slot)
 
     def _announce_changes(self, replica: Replica) -> None:
         """Tell the registries of a new view, and of the beginning or end of a leadership."""
@@ -553,7 +561,7 @@ class ReplicaRole(ParticipantHandler):
             return False
         if self._archiver is not None and self._archiver.wants_snapshot(service.applied_slot):
             return True
-        is_asked = any(slot <= service.applied_slot for slot, _ in self._snapshot_requests)
+        is_asked = any(slot <= service.checked_slot for slot, _ in self._snapshot_requests)
         is_due = self._snapshot_store.is_due(service.replica)
         return service.state.wants_snapshot or is_asked or is_due
 
@@ -648,7 +656,6 @@ class SnapshotStore:
         #: The tasks that use the disk. ``_disk_lock`` runs those for snapshots one at a time, in order.
         self._tasks: set[asyncio.Task[None]] = set()
         self._disk_lock = asyncio.Lock()
-        self._discards = 0
 
     @property
     def directory(self) -> Path:
@@ -745,7 +752,7 @@ class SnapshotStore:
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
         if self._can_write() and self.schedule.begin(snapshot.slot, learner):
-            self._begin(self._write(snapshot, kept, self._discards))
+            self._begin(self._write(snapshot, kept))
 
     def preserve(self) -> None:
         """With ``storage=``, copy the newest snapshot to the file ``before-quarantine-SLOT``.
@@ -758,12 +765,6 @@ class SnapshotStore:
     async def _preserve(self, files: SnapshotFiles) -> None:
         async with self._disk_lock:
             await asyncio.to_thread(files.preserve_newest, "before-quarantine")
-
-    def discard(self) -> None:
-        """Take all saved snapshots out of use, including any being written, because their state is wrong."""
-        self._discards += 1
-        self.schedule.discarded()
-        self._begin(self._set_aside())
 
     async def close(self) -> None:
         """Wait for pending disk operations, and unlock the data directory."""
@@ -779,15 +780,13 @@ class SnapshotStore:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _write(self, snapshot: Snapshot, kept: Callable[[], None], discards: int) -> None:
+    async def _write(self, snapshot: Snapshot, kept: Callable[[], None]) -> None:
         async with self._disk_lock:
             is_written = await asyncio.to_thread(self._write_file, snapshot)
         if is_written:
             self.schedule.written(snapshot.slot, len(snapshot.data))
         else:
             self.schedule.failed()
-        if self._discards > discards:  # The snapshot is of the wrong state, and is set aside next.
-            self.schedule.discarded()
         self._fail_stop.step(kept)
 
     def _write_file(self, snapshot: Snapshot) -> bool:
@@ -804,10 +803,6 @@ class SnapshotStore:
 
     def _is_removed(self) -> bool:
         return isinstance(self._files, SnapshotFiles) and not self._files.is_intact
-
-    async def _set_aside(self) -> None:
-        async with self._disk_lock:
-            await asyncio.to_thread(self._files.set_all_aside)
 
 
 class Replies:

@@ -23,7 +23,16 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultKind, Reading, Verdict, decode_outline, has_raised
+from concoord_ray.protocol.commands import (
+    BEFORE_ENTRIES,
+    OUTSIDE_LOG,
+    FaultKind,
+    Reading,
+    ReplyDigests,
+    Verdict,
+    decode_outline,
+    has_raised,
+)
 from concoord_ray.protocol.jobs import (
     PIECE_BYTES,
     Execute,
@@ -232,6 +241,9 @@ class Supervisor:
         self._log: list[bytes] = []
         self._verdicts: list[Verdict] = []
         self._standby_slot = 0
+        #: The leader's digests that have come before their slot was executed here, by slot. With them a replay stops at
+        #: the call that differs, even if the standby is renewed before the slot that carries them.
+        self._replied: dict[int, ReplyDigests] = {}
         #: The executor's next slot, and the first slot whose results have not been passed to ``done``. During a replay
         #: ``_next_slot`` is the lower one.
         self._next_slot = self._reported_slot = 0
@@ -278,7 +290,11 @@ class Supervisor:
         """Execute the next decided slots, then reads."""
         for decided in decisions:
             self._log.append(decided.value)
-            for verdict in decode_outline(decided.value).verdicts:
+            batch = decode_outline(decided.value)
+            for logged in batch.replied:
+                if logged.slot >= self._next_slot:
+                    self._replied.setdefault(logged.slot, logged)
+            for verdict in batch.verdicts:
                 self._obey(verdict)
         self._reads += reads
         if self._pending is None:
@@ -423,7 +439,9 @@ class Supervisor:
                 break
         self._ahead_bytes += size_bytes
         reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
-        return Execute(values, self._verdicts, reads, self._keeps_garbage) if values or reads else None
+        slots = range(self._next_slot, self._next_slot + len(values))
+        replied = {slot: self._replied[slot] for slot in slots if slot in self._replied} if self._replied else {}
+        return Execute(values, self._verdicts, reads, self._keeps_garbage, replied) if values or reads else None
 
     def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
@@ -447,7 +465,7 @@ class Supervisor:
 
     def _executed(self, response: Executed) -> None:
         applied, is_replay = response.applied, self._next_slot < self._reported_slot
-        if applied is not None and applied.raised and (fault := self._unexpected(applied.raised)) is not None:
+        if applied is not None and (applied.raised or applied.differing) and (fault := self._unexpected(applied)):
             self._failed(fault)
             return
         self._pending = self._restoring = None
@@ -495,17 +513,28 @@ class Supervisor:
     def _drop_executed(self) -> None:
         del self._log[: self._next_slot - self._standby_slot]
         self._verdicts = [each for each in self._verdicts if each.slot >= self._next_slot]
+        self._replied = {slot: each for slot, each in self._replied.items() if slot >= self._next_slot}
         self._standby_slot = self._next_slot
 
     # Faults.
 
-    def _unexpected(self, raised: list[Verdict]) -> Verdict | None:
-        """Find the first call in ``raised`` that did not raise on the leader, according to the log (Rule R24)."""
-        for fault in raised if self._standby is not None else ():
+    def _unexpected(self, applied: Applied) -> Verdict | None:
+        """Find the first call that has raised here but not on the leader, or has replied otherwise (Rules R24, R25).
+
+        If even the standby is past that call, the fault is put at the standby's slot, the earliest that can be undone.
+        """
+        faults = []
+        for fault in applied.raised if self._standby is not None else ():
             later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
             if has_raised(fault, later) is False:
-                return fault
-        return None
+                faults.append(fault)
+                break
+        blamed = [(each.slot, each.objects) for each in faults]  # The exception says more than the digest.
+        faults += [each for each in applied.differing if (each.slot, each.objects) not in blamed]
+        first = min(faults, key=lambda each: (each.slot, each.entry), default=None)
+        if first is not None and first.slot < self._standby_slot:
+            return replace(first, slot=self._standby_slot, entry=BEFORE_ENTRIES)
+        return first
 
     def _died(self) -> None:
         self._deaths += 1

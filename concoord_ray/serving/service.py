@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate
-from math import floor
+from math import floor, inf
 
 import msgspec
 
@@ -48,6 +48,7 @@ from concoord_ray.protocol.commands import (
     Quarantine,
     Reading,
     Refusal,
+    ReplyDigests,
     Verdict,
     encode_message,
 )
@@ -66,6 +67,7 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
 )
 from concoord_ray.protocol.results import Applied, DigestReport, Divergence, Reinstall, too_large
+from concoord_ray.protocol.saved import value_with
 from concoord_ray.serving.stalls import SlowLink, Stall
 from concoord_ray.serving.transfer import StateKeeping, StateMessage
 
@@ -78,6 +80,10 @@ _MAX_BATCH_COMMANDS = 4096
 _MAX_RAISED = 32
 _MAX_BATCH_BYTES = 4 << 20
 _MAX_BYTES_IN_FLIGHT = 16 << 20
+#: Digests of replies wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
+_DIGESTS_WAIT_S = 0.005
+#: The size that is allowed for one object's digest in a batch.
+_DIGEST_BYTES = 128
 
 
 def size_of(entry: Entry) -> int:
@@ -409,6 +415,11 @@ class Service:
         self.last_token = self._checked_slot = 0
         self._least_token = token_floor(generation)
         self._raised: dict[tuple[int, int], None] = {}
+        #: This replica's digests of replies, by slot, until the log has the leader's. This leadership has proposed
+        #: those below ``_proposed_below``, and the others have waited since ``_replied_at_s``.
+        self.unchecked: dict[int, ReplyDigests] = {}
+        self._proposed_below, self._replied_at_s = 0, now_s
+        self._max_digests = (config.max_frame_bytes - config.max_payload_bytes) // _DIGEST_BYTES
         self.quarantined: tuple[Quarantine, ...] = ()
         #: For ``HandingOver``: when this run was last known to be on its way to a release. The role sets it.
         self.progress_at_s: float | None = None
@@ -461,6 +472,11 @@ class Service:
         """The number of open sessions."""
         return len(self._leases)
 
+    @property
+    def checked_slot(self) -> int:
+        """The replies of all slots below this one are checked against the log, or there is no leader to wait for."""
+        return self.applied_slot if self._standing[1] is None else min(self.unchecked, default=self.applied_slot)
+
     def age_s(self, stamp_ns: int, now_s: float) -> float:
         """Return the seconds that have passed since the leader gave a batch the timestamp ``stamp_ns``."""
         return (self._time_ns - stamp_ns) / 1e9 + now_s - self._time_at_s
@@ -477,7 +493,7 @@ class Service:
 
     def is_at_rest(self, now_s: float) -> bool:
         """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
-        has_work = self._backlog.waiting or self.readings.unanswered or self.state.wants_snapshot or self.state.is_wrong
+        has_work = self._backlog.waiting or self.readings.unanswered or self.unchecked or self.state.has_work
         return not has_work and self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
 
     def rest_s(self, now_s: float) -> float:
@@ -490,6 +506,7 @@ class Service:
 
     def end(self, now_s: float) -> None:
         """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
+        self.log_replies(now_s)
         self.replica.end(now_s)
         self._notice_leadership(now_s)
 
@@ -573,6 +590,12 @@ class Service:
         self._next_deadline_ns, self._compare_at_ns = applied.next_deadline_ns, applied.compare_at_ns
         self._backlog.applied(applied.next_slot)
         self._overfull, self.last_token = applied.crowded, applied.last_token
+        while self.unchecked and (slot := next(iter(self.unchecked))) < applied.unchecked_slot:
+            del self.unchecked[slot]
+        for digests in applied.replied:
+            if digests.slot >= applied.unchecked_slot:
+                self.unchecked[digests.slot] = digests
+                self._replied_at_s = min(self._replied_at_s, now_s)
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
         if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:
@@ -591,7 +614,7 @@ class Service:
                 self._leases.pop(session, None)
             for report in applied.digests:
                 self.state.reached(report, now_s)
-        if not self.replica.leader.is_leading:  # Before the replies: a diverged leader must not send any.
+        if not self.replica.leader.is_leading:  # Before the replies: a leader that is out of step must send none.
             self._notice_leadership(now_s)
         for reply in applied.replies:
             self.answer(reply)
@@ -628,6 +651,8 @@ class Service:
         self._notice_leadership(now_s)
         is_time = self._compare_at_ns is not None and self._compare_at_ns <= self.now_ns(now_s)
         self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
+        if now_s - self._replied_at_s >= _DIGESTS_WAIT_S and self._may_stamp():
+            self.log_replies(now_s)
         if self._standing[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
 
@@ -655,6 +680,28 @@ class Service:
         """Propose the verdicts that are due, even if the backlog or the log is full. Call it after ``tick``."""
         if self.replica.is_leader and self._may_stamp() and (verdicts := self.state.verdicts.take_due(now_s)):
             self._propose((), now_s, wall_ns, verdicts)
+
+    def log_replies(self, now_s: float) -> None:
+        """If this replica leads, propose the digests of its replies that no batch has taken yet (Rule R25)."""
+        while self.replica.leader.may_propose and (replied := self._take_replied(is_alone=True)):
+            self.replica.propose(value_with((), replied), now_s)
+
+    def _take_replied(self, *, is_alone: bool = False) -> tuple[ReplyDigests, ...]:
+        """Return the digests to propose next: as many as fit into a frame beside the entries, or one slot's alone."""
+        if self.applied_slot < self.replica.leader.adopted_below:  # An adopted slot may have the last leader's.
+            return ()
+        taken: list[ReplyDigests] = []
+        room = self._max_digests
+        for slot in sorted(self.unchecked):
+            if slot >= self._proposed_below:
+                room -= len(self.unchecked[slot].by_object)
+                if room < 0 and (taken or not is_alone):
+                    break
+                taken.append(self.unchecked[slot])
+                self._proposed_below = slot + 1
+        else:
+            self._replied_at_s = inf
+        return tuple(taken)
 
     def _is_connected(self, now_s: float) -> bool:
         """Return whether a majority of the acceptors answered recently.
@@ -719,8 +766,9 @@ class Service:
         self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
-        rules = EDITION, self._entropy(ENTROPY_BYTES), compares
-        batch = Batch(self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts, *outcomes, *rules)
+        rules = EDITION, self._entropy(ENTROPY_BYTES), compares, self._take_replied() if self.unchecked else ()
+        head = self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts
+        batch = Batch(*head, *outcomes, *rules)
         self._checked_slot = applied
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
@@ -768,7 +816,7 @@ class Service:
         was_leader, self._standing = self._standing[0], standing
         if serves and not was_leader:
             self._stamped_ns = self._stamped_slot = self._comparing_slot = -1
-            self._checked_slot = self.applied_slot
+            self._checked_slot, self._proposed_below, self._replied_at_s = self.applied_slot, 0, now_s
             self._restart_leases(now_s)
             # The leases in a recovered state have length 0, so their sessions end before the first call.
             self._expire_leases(now_s)

@@ -14,26 +14,25 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Union
 
-from msgspec.structs import replace
-
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES, NEVER, Learner
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Verdict
+from concoord_ray.protocol.commands import FaultKind, Verdict
 from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.serving.catching_up import Lag
-from concoord_ray.serving.divergence import ADVICE, REMEMBERED, Comparison, Difference
+from concoord_ray.serving.divergence import REMEMBERED, Comparison, of_replies
 from concoord_ray.serving.verdicts import Verdicts
 
 logger = logging.getLogger(__name__)
 
 #: A replica that is out of step (see ``StateKeeping``) does not try to lead for this many election timeouts.
 _OUT_OF_STEP_ELECTIONS = 3
-#: Replicas that disagree wait for this many election timeouts for a report that would give one of them a majority.
-_REPORT_ELECTIONS = 2
+#: The pause after a repair of a follower's state doubles from the first of these to the second. An object may differ
+#: after every call, as one that stores an ``id()`` does, and each repair costs a snapshot of all objects.
+_REPAIR_PAUSE_S, _LONGEST_REPAIR_PAUSE_S = 1.0, 600.0
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
 #: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
@@ -327,11 +326,6 @@ class SnapshotSchedule:
         """Record that the snapshot which ``begin`` accepted could not be written. The disk still has the one before."""
         self._is_writing = False
 
-    def discarded(self) -> None:
-        """Record that the disk has no usable snapshot; the next one is due at once."""
-        self.durable_slot, self._last_bytes = 0, 0
-        self._log_bytes = _LEADER_GROWTH * self._least_bytes
-
 
 class Trials:
     """Schedules a follower's trial snapshots, which check regularly that the state can still be pickled.
@@ -380,14 +374,13 @@ class StateKeeping:
     """Keeps one replica's state equal to the others': by snapshots when it is behind, and by comparing digests.
 
     A replica restores another replica's snapshot in two cases. If it needs slots that no log has any more, its log
-    continues from the snapshot. If a majority has found its state to be wrong, it keeps its log, and executes the slots
-    after the snapshot again. While its state is wrong it does not lead, and does not send or save its state. Its saved
-    snapshots are discarded.
+    continues from the snapshot. If its state differs from the leader's, it keeps its log, and executes the slots after
+    the leader's snapshot again. Meanwhile it goes on as usual, and may lead, since its replies are those in the log.
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
     fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a verdict
-    skips, or that the replicas have diverged and the verdict has chosen another replica's state. And a follower that
-    lags far behind asks for one to skip ahead (``catching_up``).
+    skips, or that a verdict has chosen another replica's state. Its state is wrong then, so it does not lead, and does
+    not send or save its state. And a follower that lags far behind asks for one to skip ahead (``catching_up``).
 
     It does no I/O: its messages go to the replica's outputs.
     """
@@ -395,8 +388,6 @@ class StateKeeping:
     def __init__(self, replica: Replica, config: Config) -> None:
         #: A snapshot that the executor has to restore before it executes any further slot.
         self.install: ChunkedBytes | None = None
-        #: Whether saved snapshots must not be used any more, since they may be wrong too.
-        self.discard_saved = False
         self.verdicts = Verdicts(replica, config)
         self.lag = Lag(replica, config)
         self._config = config
@@ -410,21 +401,25 @@ class StateKeeping:
         self._trial_is_due = self._is_asked_to_try = False
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
-        self._comparison = Comparison(_REPORT_ELECTIONS * config.election_timeout_s)
+        self._comparison = Comparison(replica.me)
         #: This replica's latest reports, and the leader that has got them.
         self._reports: deque[DigestReport] = deque(maxlen=REMEMBERED)
         self._reported_to: Member | None = None
-        #: The latest differences between the replicas, for the status.
-        self.divergences: deque[Divergence] = deque(maxlen=REMEMBERED)
-        #: The replicas whose state is right, while this replica's is wrong; else empty.
-        self._right: tuple[Member, ...] = ()
-        #: The slot at which this replica's state was last found wrong.
-        self._wrong_at = 0
+        #: The latest differences between the replicas by their subjects, for the status.
+        self.divergences: dict[str, Divergence] = {}
+        #: The slot at which this follower's state has differed from the leader's (else 0), and when to repair it.
+        self._differs_at = 0
+        self._repair_at_s, self._repair_pause_s = 0.0, _REPAIR_PAUSE_S
 
     @property
     def is_wrong(self) -> bool:
-        """Whether this replica's state is wrong: it differs from a majority's, or contradicts a verdict."""
-        return bool(self._right or self._in_step_from)
+        """Whether this replica's state contradicts a verdict."""
+        return self._in_step_from > 0
+
+    @property
+    def has_work(self) -> bool:
+        """Whether this replica has to take a snapshot for another, or to get one because its state is wrong."""
+        return self._source.is_wanted or self.is_wrong
 
     @property
     def wants_snapshot(self) -> bool:
@@ -489,7 +484,10 @@ class StateKeeping:
         self.trials.retry()
         if is_late or any(each.source not in (None, self._replica.me) for each in verdicts):
             self._in_step_from, self._out_of_step_at_s = next_slot, now_s
-            self._stand_aside(now_s)
+            self._source.drop()
+            self._replica.election.is_barred = True
+            if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
+                self._replica.abdicate(now_s)
 
     def receive(self, source: Member, message: StateMessage, now_s: float) -> None:
         """Handle a message of another replica."""
@@ -503,23 +501,25 @@ class StateKeeping:
             if snapshot is not None:
                 self.go_on_from(snapshot.data, now_s)
         elif isinstance(message, DigestReport):
-            if self._replica.is_leader:
-                self._settle(self._comparison.add(source, message, self._replica.view, now_s), now_s)
+            if self._replica.is_leader and (found := self._comparison.add(source, message)):
+                self._send_all([(member, Reinstall(message.slot)) for member in found[0]])
+                for divergence in found[1]:
+                    self._tell_of(divergence)
         elif isinstance(message, Divergence):
-            self.divergences.append(message)
+            self._remember(message)
         elif isinstance(message, Verdict) and source == self._replica.me:
             self.verdicts.report(message)
         elif isinstance(message, Verdict):  # A follower's snapshot has failed, maybe only on its node. Try one here.
             self._is_asked_to_try = True
         else:
-            self._obey(message, now_s)
+            self._differs_at = self._differs_at or message.slot  # A later slot would restart the transfer.
 
     def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
         """Restore a snapshot, unless this replica's own state is correct and more recent."""
         replica, header = self._replica, snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         is_optional = self._only_lags()
-        may_replace = self.is_wrong or self._stopped_slot() is not None or is_optional
+        may_replace = self.is_wrong or self._stopped_slot() is not None or is_optional or self._needs_repair(now_s)
         self.lag.got_snapshot()
         if is_optional and header.gaps:  # The log still has what this snapshot lacks.
             return
@@ -529,7 +529,13 @@ class StateKeeping:
             self.install = ChunkedBytes.of(snapshot)
             self.trials.made(Snapshot(header.next_slot, self.install), now_s)
             self._tried()
-            self._right, self._in_step_from = (), 0
+            self._reports.clear()
+            if self._differs_at:
+                self._repair_at_s = now_s + self._repair_pause_s
+                self._repair_pause_s = min(2 * self._repair_pause_s, _LONGEST_REPAIR_PAUSE_S)
+            if (fault := self.verdicts.fault) is not None and fault.kind is FaultKind.REPLY:
+                self._tell_of(of_replies(fault))
+            self._differs_at = self._in_step_from = 0
             self.verdicts.stopped_at(None, now_s)
             replica.election.is_barred = False
 
@@ -542,23 +548,28 @@ class StateKeeping:
         self.verdicts.tick(now_s)
         self._report_again(now_s)
         if replica.is_leader:
-            self._settle(self._comparison.overdue(replica.view, now_s), now_s)
+            self._differs_at = 0
         else:
             self._comparison.clear()
         if replica.is_leader and self.verdicts.is_survived():
             replica.abdicate(now_s)
-        if self._in_step_from and not self._right:
+        if self._in_step_from:
             self._lead_if_alone(now_s)
         # After a fault, wait before pulling a snapshot: a verdict normally arrives within an election timeout.
         has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s
         is_stopped = has_waited and self._stopped_slot() is not None
+        leader, sources = replica.election.leader, replica.peers
         if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
-            self._sink.stop()
-            return
-        leader = replica.election.leader
-        among = tuple(peer for peer in replica.peers if not self._right or peer in self._right)
-        sources = tuple(sorted(among, key=lambda peer: (peer == leader, peer.index)))
+            if not self._needs_repair(now_s):
+                self._sink.stop()
+                return
+            sources = tuple(peer for peer in sources if peer == leader)
+        sources = tuple(sorted(sources, key=lambda peer: (peer == leader, peer.index)))
         self._send_all(self._sink.tick(self._above(), sources, now_s))
+
+    def _needs_repair(self, now_s: float) -> bool:
+        """Return whether this follower is to take the leader's state now."""
+        return self._differs_at > 0 and now_s >= self._repair_at_s and not self._replica.is_leader
 
     def _lead_if_alone(self, now_s: float) -> None:
         """Let this replica lead although its state contradicts a verdict, if there has been no leader for a while.
@@ -600,43 +611,27 @@ class StateKeeping:
         went wrong, which would else go wrong here again.
         """
         if self.is_wrong:
-            return max(self._in_step_from, self._wrong_at) - 1
+            return self._in_step_from - 1
         above = self.lag.skip_above if self._only_lags() else self._stopped_slot()
+        if above is None and self._differs_at and not self._replica.is_behind:
+            return self._differs_at - 1
         return self._replica.learner.next_slot if above is None else above
 
-    def _settle(self, found: Difference | None, now_s: float) -> None:
-        """Act on a difference between the replicas, and tell of it in the log and in the status."""
-        if found is None:
-            return
-        replica, text = self._replica, found.text
-        if found.verdict is not None:
-            text += " The objects that differ are quarantined, with the leader's state."
-        elif replica.me in found.wrong:
-            text += " The majority's state replaces the leader's: results that callers have got may no longer hold."
-        else:
-            text += " The majority's state replaces the other, from which calls were answered if that replica has led."
-        divergence = Divergence(found.slot, f"The replicas have diverged. {text} {ADVICE}")
-        logger.critical("%s", divergence.text)
-        self.divergences.append(divergence)
-        self._send_all([(peer, divergence) for peer in replica.peers])
-        if found.verdict is not None:
-            self._comparison.begin_after(replica.leader.next_slot)
-            self.verdicts.report(replace(found.verdict, source=replica.me))
-        order = Reinstall(found.slot, found.right)
-        self._send_all([(member, order) for member in found.wrong if member != replica.me])
-        if replica.me in found.wrong:
-            self._obey(order, now_s)
+    def _tell_of(self, divergence: Divergence) -> None:
+        """Put a note into the log messages and into the status, unless there is one on its subject."""
+        if self._remember(divergence):
+            logger.warning("%s", divergence.text)
+            self._send_all([(peer, divergence) for peer in self._replica.peers])
 
-    def _obey(self, order: Reinstall, now_s: float) -> None:
-        self._right, self._wrong_at, self.discard_saved = order.sources, order.slot, True
-        self._stand_aside(now_s)
-
-    def _stand_aside(self, now_s: float) -> None:
-        self._source.drop()
-        self._reports.clear()
-        self._replica.election.is_barred = True
-        if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
-            self._replica.abdicate(now_s)
+    def _remember(self, divergence: Divergence) -> bool:
+        """Keep a note if it is the first on its subject, or says more about the same slot. Return whether it does."""
+        known = self.divergences.get(divergence.subject)
+        if known is not None and (known.slot != divergence.slot or known == divergence):
+            return False
+        self.divergences[divergence.subject] = divergence
+        if len(self.divergences) > REMEMBERED:
+            del self.divergences[next(iter(self.divergences))]
+        return True
 
     def _send_all(self, messages: Sequence[tuple[Member, Any]]) -> None:
         self._replica.outputs.send.extend(Send((to,), message) for to, message in messages)

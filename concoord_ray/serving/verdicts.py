@@ -29,7 +29,7 @@ class Verdicts:
         self._leadership: tuple[int, Ballot] | None = None
         self._leads_since_s = math.inf
         self._is_proposed = False
-        #: Faults that stop no executor, found by snapshots and by comparing states.
+        #: Faults that stop no executor, such as those that snapshots find.
         self._reported: list[Verdict] = []
 
     def stopped_at(self, fault: Verdict | None, now_s: float) -> None:
@@ -39,7 +39,7 @@ class Verdicts:
             self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: Verdict) -> None:
-        """Queue a fault that a snapshot or a comparison of digests has found, to be proposed as a verdict.
+        """Queue a fault that a snapshot has found, to be proposed as a verdict.
 
         A follower ignores the fault, which will be found again.
         """
@@ -107,4 +107,6 @@ class Verdicts:
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
             return fault
         has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
+        # Digests of replies show that too, even if no call has followed.
+        has_run |= fault.kind is FaultKind.REPLY or any(it.slot >= fault.slot for each in later for it in each.replied)
         return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)

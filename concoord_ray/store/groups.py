@@ -209,6 +209,8 @@ class Record:
     suspension: Suspension | None = None
     #: What the object's calls have put into caches of ``functools``, by ``CommandCache.version``.
     caches: dict[Any, Any] | None = None
+    #: The ``@readonly`` methods that have run outside the log in this process. They are no part of the state.
+    reads: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id

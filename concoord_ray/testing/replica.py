@@ -101,6 +101,7 @@ class InProcessReplica:
             batch = Batch(self.time_ns, wall_ns, entries, b"", self._crowded, slot, edition=EDITION, entropy=entropy)
             try:
                 self.machine.apply_batch(slot, batch)
+                self.machine.state.unchecked.clear()  # No slot is ever executed again.
             except Exception as error:  # Such as a missing module, or timers that multiply.
                 self.client.on_loop(self.client.tracker.gone)
                 text = f"The local ensemble has stopped, where a real one would refuse or quarantine: {error}"

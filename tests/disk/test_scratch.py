@@ -336,8 +336,6 @@ def test_a_snapshot_that_is_missing_is_asked_for_again(directory: Path) -> None:
         assert not files.scratch.fault
     with closing(ScratchSnapshots(directory, ensemble="e")) as files:
         assert files.begin() == (9, b"again")
-        files.set_all_aside()
-        assert files.begin() is None
 
 
 def test_only_the_data_of_ended_nodes_are_swept() -> None:

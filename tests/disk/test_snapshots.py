@@ -169,13 +169,11 @@ def test_half_written_files_of_a_crash_are_removed(tmp_path: Path) -> None:
 
 
 def test_only_the_last_snapshots_set_aside_are_kept(tmp_path: Path) -> None:
-    """A replica that diverges at every checkpoint sets all its snapshots aside each time."""
     with opened(tmp_path) as files:
-        for slot in (3, 1, 2, 9, 4, 5, 6):  # Slots may go back, since a diverged replica restores an older snapshot.
-            files.write(slot, b"of a state that is wrong")
-            files.set_all_aside()
+        for slot in (3, 1, 2, 9, 4, 5, 6):
+            (tmp_path / name(slot)).write_bytes(b"torn")
+            assert files.newest() is None
         assert names(tmp_path) == [f"{name(slot)}.corrupt" for slot in (4, 5, 6, 9)]
-        assert files.newest() is None
 
 
 def test_a_failed_fsync_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -107,8 +107,8 @@ class Buggy:
     def churn(self) -> int:
         return len([[each] for each in range(300_000)])
 
-    def diverge(self, keeps: bool) -> int:
-        self.total += os.getpid() * keeps
+    def diverge(self) -> int:
+        self.total += os.getpid()
         return os.getpid()
 
     def drain(self, size: int) -> bytes:
@@ -384,18 +384,48 @@ def test_objects_that_cannot_be_pickled_do_not_keep_replicas_from_being_replaced
 
 
 @SLOW
-@pytest.mark.parametrize("keeps", [True, False], ids=["state", "replies"])
-def test_divergence_without_a_majority_quarantines_one_object_of_the_class(keeps: bool) -> None:
-    with members(replicas=3, digest_interval_slots=20) as here, others_unharmed(here):
-        bad, sibling = here.create(Buggy).object_id, here.create(Buggy).object_id
+def test_followers_that_answer_differently_get_the_state_that_has_answered() -> None:
+    with members(replicas=3, **QUICK) as here, others_unharmed(here):
+        bad = here.create(Buggy).object_id
         until(lambda: min(here.applied_slots()))
-        told = call(here, bad, "diverge", keeps)
-        until(lambda: call(here, sibling, "add") and quarantined(here) == [{bad}] * 3)
-        with pytest.raises(Quarantined, match=r"Buggy\.diverge is not deterministic"):
-            call(here, bad, "add")
-        here.client.call(Resume(bad))
+        told, slot = call(here, bad, "diverge"), max(here.applied_slots())
         for index in range(3):
-            assert here.state(index, load=True).objects.instance(here.ensemble, bad).total == told * keeps
+            until(lambda: here.roles[Role.REPLICA, index]._service.checked_slot >= slot)  # noqa: B023
+            assert here.state(index, load=True).objects.instance(here.ensemble, bad).total == told
+        assert {note.subject for each in here.directory().members for note in each.divergences} == {"Buggy.diverge"}
+        here.stop(Role.REPLICA, leader_of(here))
+        assert call(here, bad, "read") == told
+
+
+class Ports:
+    def __init__(self) -> None:
+        self.free = set(range(9000, 9020))
+
+    def take(self) -> int:
+        return self.free.pop()
+
+    def give(self, port: int) -> None:
+        self.free.add(port)
+
+
+@SLOW
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_objects_that_all_replicas_replay_differently_are_quarantined(replicas: int) -> None:
+    with members(replicas=replicas, **QUICK) as here, others_unharmed(here):
+        pools = [here.create(Ports).object_id for _ in range(2)]
+        for pool in pools:
+            for port in [call(here, pool, "take") for _ in range(3)]:
+                call(here, pool, "give", port)
+        for index in range(replicas):
+            here.state(index)  # The set in this snapshot begins at 9000 again.
+        assert [call(here, pool, "take") for pool in pools] == [9003, 9003]
+        here.create(Counter)
+        restart(here)
+        for pool in pools:
+            with pytest.raises(Quarantined, match=r"Ports\.take answers differently.*order of a set"):
+                call(here, pool, "take")
+        with pytest.raises(Quarantined, match=r"stays quarantined.*Ports\.take answers differently"):
+            here.client.call(Resume(pools[0]))
 
 
 # The leader is lost.

@@ -37,7 +37,7 @@ class Books:
         return str(self.rows.describe())
 
 
-def test_the_status_tells_when_the_state_of_the_leader_is_replaced(own_ensemble: MakeEnsemble) -> None:
+def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble(acceptors=1)
     books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]
     add = books.add.options(idempotency_key="first")
@@ -54,15 +54,14 @@ def test_the_status_tells_when_the_state_of_the_leader_is_replaced(own_ensemble:
     assert leader is not None
     assert books.mark(leader.pid) == 1
     until(notes)
-    assert books.mark(0) == 0
+    assert books.mark(0) == 1
 
     faults = Faults(ensemble)
     faults.wait_ready()
-    faults.kill_leader()  # The replica that was restored is now compared with one that was not.
+    faults.kill_leader()
+    assert books.mark(0) == 1
     assert books.add(rows) == 3
     faults.wait_ready()
     note, *others = notes()
     assert others == []
-    assert "(Books 'books')" in note
-    assert "Books.mark" in note
-    assert "replaces the leader's" in note
+    assert "Books.mark of object" in note

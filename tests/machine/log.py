@@ -94,8 +94,11 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        crowded = self.applied.crowded
-        batch = encode_message(Batch(self.time_ns, self.time_ns, entries, b"", crowded, self._slot, edition=EDITION))
+        crowded, replied = self.applied.crowded, tuple(self.applied.replied)
+        now_ns = self.time_ns
+        batch = encode_message(
+            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, edition=EDITION, replied=replied)
+        )
         outcomes = []
         for machine in self.machines:
             machine.apply(self._slot, batch)

@@ -13,14 +13,24 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import Batch, Entry, ListMissingCode, Resume, Verdict, decode_batch, encode_message
+from concoord_ray.protocol.commands import (
+    EDITION,
+    Batch,
+    Entry,
+    ListMissingCode,
+    Resume,
+    Verdict,
+    decode_batch,
+    encode_message,
+)
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved import SavedState
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.replay import replay
-from tests.machine.log import SECOND_NS, Client, Log, calling, refused, result
+from tests.machine.log import SECOND_NS, Client, Log, calling, describe, refused, result, upgrading
 
 BOOT = Boot("new", "another", b"", Config(), Role.REPLICA, 0, "concoord")
 
@@ -34,7 +44,8 @@ class RecordedLog(Log):
 
     def decide(self, *entries: Entry) -> list[Reply]:
         self.time_ns += SECOND_NS
-        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries)))
+        replied = tuple(self.applied.replied)
+        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries, edition=EDITION, replied=replied)))
         return super().decide(*entries)
 
     def saved(self) -> SavedState:
@@ -49,6 +60,10 @@ class Tally:
         if deadly_file and os.path.exists(deadly_file):
             os._exit(1)
         self.count += 1
+        return self.count
+
+    def add_from(self, file: str) -> int:
+        self.count += int(Path(file).read_text())
         return self.count
 
     def spoil(self) -> None:
@@ -110,6 +125,31 @@ def test_a_crash_in_the_replay_costs_one_object_until_it_is_resumed_with_all_its
     assert missing_code(client) == []
     client.ask(Resume(fragile))
     assert client.call(fragile, "add") == 4
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_a_replay_that_answers_differently_is_quarantined_until_it_answers_rightly_or_is_forced(
+    log: RecordedLog, tmp_path: Path, is_forced: bool
+) -> None:
+    client, step = log.open(), tmp_path / "step"
+    fickle, sound = client.create(Tally), client.create(Tally)
+    step.write_text("1")
+    client.call(fickle, "add_from", str(step))
+    client.call(sound, "add")
+    step.write_text("5")
+    client = after_replay(client, log.saved().below(len(log.values) - is_forced))  # The digests outlive the cut.
+    assert client.call(sound, "add") == 2 - is_forced
+    assert "Tally.add_from answers differently" in describe(client.ask(calling(fickle, "add")))
+    assert missing_code(client) == [], "a start would resume it"
+    machine = client.log.machines[0]
+    before = machine.snapshot()
+    with pytest.raises(CannotExecute, match=r"Tally\.add_from answers differently.*force=True"):
+        client.ask(Resume(fickle))
+    machine.restore(before)
+    machine.take_applied()
+    step.write_text("5" if is_forced else "1")
+    client.ask(upgrading(fickle, Tally, force=True) if is_forced else Resume(fickle))
+    assert client.call(fickle, "add") == (6 if is_forced else 2)
 
 
 def missing_code(client: Client) -> object:

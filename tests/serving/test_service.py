@@ -12,7 +12,6 @@ from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Entry, FaultKind, Verdict, decode_batch, encode_message
 from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.protocol.results import Reinstall
 from concoord_ray.runtime.context import current, now
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.serving import service as service_module
@@ -534,18 +533,6 @@ def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_verdict() -> None:
     assert (state.wants_trial, state.verdicts.take_due(cluster.now_s)) == (True, ())
     state.failed(str(fault), [fault], cluster.now_s)
     assert (state.wants_trial, [each.objects for each in state.verdicts.take_due(cluster.now_s)]) == (False, [(1,)])
-
-
-def test_a_replica_whose_state_is_wrong_restores_another_replicas() -> None:
-    cluster = Cluster()
-    turns = cluster.client().create(Turns)
-    cluster.run(2.0)
-    state = next(node for node in cluster.nodes.values() if node is not cluster.leader).service.state
-    state.receive(cluster.leader.me, Reinstall(1, (cluster.leader.me,)), cluster.now_s)
-    assert state.discard_saved
-    cluster.run(2.0)
-    assert not state.is_wrong
-    assert cluster.clients[0].call(turns, "give") == 1
 
 
 # Time and leases.

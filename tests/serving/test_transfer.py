@@ -332,14 +332,6 @@ def test_snapshots_are_written_one_at_a_time_and_only_for_newer_slots() -> None:
     assert not schedule.is_due(follower(applied_slot=20)), "the log has not grown since"
 
 
-def test_a_discarded_snapshot_is_replaced_at_once() -> None:
-    schedule = SnapshotSchedule(SCHEDULED)
-    schedule.found(10, 5000)
-    schedule.discarded()
-    assert schedule.durable_slot == 0
-    assert schedule.is_due(follower(applied_slot=10))
-
-
 # Trial snapshots.
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+import zlib
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, ClassVar
@@ -23,6 +25,9 @@ class SimulatedExecutor:
 
     #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
     running: ClassVar[SimulatedExecutor | None] = None
+    #: The number of the interpreter whose user code runs now. A fork has the number of its parent.
+    interpreter: ClassVar[int] = 0
+    _interpreter: int
 
     def __init__(self, receiver: Any) -> None:
         self.pid = 0
@@ -37,11 +42,13 @@ class SimulatedExecutor:
 
     def spawn(self, boot: Boot) -> None:
         self._boot = boot
+        self._interpreter = zlib.crc32(f"{self._process.member}/{self._process.host.scheduler.now_ns}".encode())
         self._process.executor = self._own_handler().machine
 
     def fork(self) -> SimulatedExecutor:
         copy = type(self)(self._receiver)
         copy._boot, copy._requests_so_far, copy._parent = self._boot, self._requests_so_far.copy(), self
+        copy._interpreter = self._interpreter
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy
 
@@ -83,6 +90,7 @@ class SimulatedExecutor:
     kill_all = kill
 
     def _own_handler(self) -> RequestHandler:
+        SimulatedExecutor.interpreter = self._interpreter
         if self._handler is None:
             self._handler = RequestHandler(self._boot.ensemble, self._boot.config)
             for request in self._requests_so_far:
@@ -113,6 +121,11 @@ class SimulatedExecutor:
         for response in responses:
             if self.is_open:
                 self._receiver(self, response)
+
+
+def quirk(text: str) -> int:
+    """Return 0, or for one text in ten 1. Which texts those are depends on the interpreter."""
+    return int(random.Random(f"{SimulatedExecutor.interpreter}/{text}").random() < 0.1)
 
 
 def strike(bug: str, chance: float) -> None:

@@ -186,7 +186,7 @@ class OnlyTheBugIsQuarantined:
         refused = [each for each in operations if each.result == Raised("Quarantined")]
         keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.verdicts)
         at_fault = ("buggy", "spoilt", "neighbour") if keeps_calls else ("buggy", "spoilt")
-        if others := [each for each in refused if not each.object.startswith(at_fault)]:
+        if others := [each for each in refused if not each.object.startswith((*at_fault, "fickle"))]:
             raise Broken(self, f"another object was quarantined: {others[0]}")
         is_declared = watch.is_flaky and any(each.answered_below and not each.keeps_calls for each in watch.verdicts)
         for name, may_lose in (("buggy", is_declared), ("neighbour", False)):
@@ -197,6 +197,15 @@ class OnlyTheBugIsQuarantined:
                 raise Broken(self, f"a call has had more effect than its caller was told: {wrong[0]}")
             if not may_lose and (lost := [each for each in adds if each.result is None and not kept[each.args[0]]]):
                 raise Broken(self, f"an answered call was undone in silence: {lost[0]}")
+
+
+class AnswersStayTrue:
+    """An object whose executions differ has what it has answered, or is quarantined (Rule R25)."""
+
+    def check(self, operations: list[Operation]) -> None:
+        for each in operations:
+            if each.op == "lacks" and isinstance(each.result, str) and each.result:
+                raise Broken(self, f"the object is served without what it has answered: {each.result}")
 
 
 class NoReleaseIsRefused:

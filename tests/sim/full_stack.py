@@ -23,6 +23,7 @@ from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
 from tests.sim.expiry_workload import ExpiryScripts, IdleScripts
+from tests.sim.fickle_workload import FickleScripts
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.keys_workload import KeyScripts
 from tests.sim.locks_workload import LockScripts
@@ -52,7 +53,7 @@ class FullStack(Cluster[Life]):
         )  # fmt: skip
         self.network = self._tcp
         self.record = Record()
-        self.watch.is_flaky = scenario.kind is Kind.FLAKY
+        self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FICKLE)
         self.watch.compared.replicas = scenario.config.replicas if scenario.is_calm else 0
         self.is_winding_down = False
         self._registry_hosts = [self.world.host(f"registry{index}") for index in range(scenario.config.registries)]
@@ -289,6 +290,7 @@ class FullStack(Cluster[Life]):
             Kind.WORK: WorkScripts,
             Kind.BUGS: BugScripts,
             Kind.FLAKY: FlakyScripts,
+            Kind.FICKLE: FickleScripts,
             Kind.KEYS: KeyScripts,
             Kind.STALLS: BugScripts,
             Kind.CLOCKS: ExpiryScripts,

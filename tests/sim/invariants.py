@@ -449,6 +449,8 @@ class ExactlyOnce:
 
 def _comparable(payload: bytes) -> bytes:
     """Return a reply as it can be compared. After a snapshot, the package's records share other strings than before."""
+    if payload.endswith((b"~0", b"~1")):  # A number that ``Fickle`` has drawn.
+        return payload[:-1]
     if payload[:1] != b"\x80" or not (b"ObjectInfo" in payload or b"concoord_ray.protocol.tags" in payload):
         return payload
     pickler = pickle.Pickler(unshared := io.BytesIO())
@@ -533,6 +535,8 @@ class Watch:
         self.verdicts: dict[Verdict, None] = {}
         #: Whether user code fails by chance, so that replicas differ between a fault and its verdict.
         self.is_flaky = False
+        #: The answers of the object "fickle" that must stay true.
+        self.promised: list[str] = []
         #: The time when the end of each session was first seen.
         self.ended_sessions_ns: dict[int, int] = {}
 

@@ -38,7 +38,7 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Tak
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, Verdict, encode_message
-from concoord_ray.protocol.results import DigestReport
+from concoord_ray.protocol.results import DigestReport, Divergence
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
@@ -49,7 +49,7 @@ from concoord_ray.roles.participant import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.serving.divergence import Comparison, Difference
+from concoord_ray.serving.divergence import Comparison
 from concoord_ray.store.sessions import Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
@@ -336,11 +336,11 @@ class CheckpointsAgree:
 class WatchedComparison(Comparison):
     """Fails the run if a comparison of states finds a difference."""
 
-    def add(self, replica: Member, report: DigestReport, view: View, now_s: float) -> Difference | None:
+    def add(self, replica: Member, report: DigestReport) -> tuple[list[Member], list[Divergence]] | None:
         process = Process.current
         process.watch.compared.received(replica, report, process.host.scheduler.now_s)
-        found = super().add(replica, report, view, now_s)
-        if (found or self._open) and not process.watch.is_flaky:
+        found = super().add(replica, report)
+        if found and not process.watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{Process.current.member} found that the states differ")
         return found
 

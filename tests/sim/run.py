@@ -13,6 +13,7 @@ from tests.sim.archive import ArchivedStack
 from tests.sim.clock import Livelock
 from tests.sim.faults import Nemesis, Plan, make_plan, shrink
 from tests.sim.final_checks import (
+    AnswersStayTrue,
     BarrierRoundsAreComplete,
     EveryJobIsDoneOnce,
     EveryKeyCountsOnce,
@@ -157,6 +158,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     EveryJobIsDoneOnce().check(operations)
     EveryKeyCountsOnce().check(operations)
     OnlyTheBugIsQuarantined().check(operations, cluster.watch)
+    AnswersStayTrue().check(operations)
     NoReleaseIsRefused().check(operations)
     UnpicklableIsQuarantined().check(operations)
     outcome.counts["verdicts"] = len(cluster.watch.verdicts)

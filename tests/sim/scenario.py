@@ -46,6 +46,8 @@ class Kind(Enum):
     BUGS = "bugs"
     #: BUGS that strike by chance.
     FLAKY = "flaky"
+    #: FULL beside an object whose answers differ between executor processes.
+    FICKLE = "fickle"
     #: BUGS with calls that have idempotency keys, which all clients repeat.
     KEYS = "keys"
     #: BUGS while the leader's executor alone is stopped now and then.
@@ -188,7 +190,7 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
-    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.KEYS, Kind.STALLS)
+    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.FICKLE, Kind.KEYS, Kind.STALLS)
     spares = 0 if calm else rng.choice((0, 0, 1))
     config = _whole(_config(rng, is_synced), rng)
     if calm or seed % 8 == 7:  # Only the time since a call then leads to a comparison.

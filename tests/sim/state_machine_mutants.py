@@ -11,6 +11,7 @@ from concoord_ray.errors import SessionExpired
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.idle_keys import IdleKeys
 from concoord_ray.machine.quarantine import CannotExecute
+from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import locks
 from concoord_ray.objects.locks import _LockRequest
@@ -548,9 +549,16 @@ def _stop_at_timer(*_: Any) -> None:
 
 COMPARISONS = (
     Mutant(
+        "replies are not checked against the log",
+        Kind.FICKLE,
+        replacing(SlotReplies, "faults", lambda *_: ()),
+        frozenset({"AnswersStayTrue"}),
+        10,
+    ),
+    Mutant(
         "replicas compare an object only after many slots",
         Kind.FULL,
-        lambda: patch("concoord_ray.machine.state_machine.compare_soon", lambda *_: None),
+        lambda: patch("concoord_ray.machine.calls.note_run", lambda *_: None),
         frozenset({"ComparedInTime"}),
         8,
     ),

@@ -32,6 +32,7 @@ JOBS = 2
         (Kind.WORK, WHOLE // 4),
         (Kind.BUGS, WHOLE // 4),
         (Kind.FLAKY, WHOLE // 4),
+        (Kind.FICKLE, WHOLE // 4),
         (Kind.KEYS, WHOLE // 4),
         (Kind.STALLS, WHOLE // 4),
         (Kind.ARCHIVE, WHOLE // 2),

@@ -80,7 +80,7 @@ class WrongClocksStack(ArchivedStack):
         """``before`` and ``after`` are the stamps of the two batches around the moment."""
         checker, counts = RestoresAreOfTheirMoment(), self.watch.counts
         try:
-            next_slot = state_at(self._chain, at_ns).next_slot
+            state = state_at(self._chain, at_ns)
         except ConfigurationError as error:
             counts["refused restores"] += 1
             is_right = all(abs(self._right_ns[each.wall_ns] - each.wall_ns) < SKEW_NS for each in (before, after))
@@ -93,5 +93,8 @@ class WrongClocksStack(ArchivedStack):
                 raise Broken(checker, f"the slots around the moment have the right time, but: {error}") from None
         else:
             counts["restores"] += 1
+            # The cut may have added a slot of its own, with the digests of the last replies.
+            is_added = state.values and state.values[-1] != self.watch.slots.decided.get(state.next_slot - 1)
+            next_slot = state.next_slot - bool(is_added)
             if not min(applied_slot, before.next_slot + 1) <= next_slot <= after.next_slot:
                 raise Broken(checker, f"the state at {at_ns} has {next_slot} slots, between {before} and {after}")
