@@ -17,15 +17,15 @@ import msgspec
 from concoord_ray.pickling.comparing import ResultSampler
 from concoord_ray.pickling.digest import PLAIN
 from concoord_ray.pickling.exceptions import error_summary
-from concoord_ray.protocol.commands import FaultKind, Outcome, ReplyDigests, Verdict, encode_plain
+from concoord_ray.protocol.commands import FaultKind, MethodFlag, Outcome, ReplyDigests, Verdict, encode_plain
 from concoord_ray.runtime.introspection import identity
-from concoord_ray.store.groups import Group
+from concoord_ray.store.groups import Group, Record
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import ObjectTable
 
-#: The digest of a result covers at most this many of the values in it, unless it is a flat list or tuple.
+#: The digest of a result covers at most this many of the values in it, unless it is a flat list, tuple or dict.
 _RESULT_BUDGET = 64
-_CAUSE = "answers differently in a replay than it did when it was called"
+_NAMED_READS = 8
 
 
 class SlotReplies(msgspec.Struct, array_like=True, gc=False):
@@ -45,9 +45,9 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             return b"waits"
         if answer.outcome is Outcome.RAISED:
             return error_summary(answer.payload).partition(":")[0].replace(" ", ".").rpartition(".")[2].encode()
-        if (type(result) is tuple or type(result) is list) and PLAIN.issuperset(map(identity, map(type, result))):
+        if (flat := _if_flat(result)) is not None:
             with contextlib.suppress(OverflowError, UnicodeEncodeError):  # MessagePack cannot express these.
-                return encode_plain(result)
+                return encode_plain(flat)
         records = (objects.group(object_id) or Group()).objects.values()
         sampler = ResultSampler(self.digests.slot, (each.instance for each in records))
         summary = sampler.digest(result, _RESULT_BUDGET)
@@ -68,4 +68,20 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             if all(theirs.get(name, version) == version for name, version in own.versions.get(object_id, {}).items()):
                 entries = {method: entry for (each, method), entry in self.entries.items() if each == object_id}
                 methods = " or ".join(f"{record.info.class_name}.{method}" for method in entries)
-                yield Verdict((object_id,), methods, _CAUSE, own.slot, min(entries.values()), FaultKind.REPLY)
+                yield Verdict((object_id,), methods, _cause(record), own.slot, min(entries.values()), FaultKind.REPLY)
+
+
+def _if_flat(result: Any) -> Any:
+    """Return a list or tuple of plain values as it is, and a dict of them by name as sorted items. Else return None."""
+    if type(result) is dict:
+        is_flat = all(type(key) is str and identity(type(value)) in PLAIN for key, value in result.items())
+        return sorted(result.items()) if is_flat else None
+    is_sequence = type(result) is tuple or type(result) is list
+    return result if is_sequence and PLAIN.issuperset(map(identity, map(type, result))) else None
+
+
+def _cause(record: Record) -> str:
+    """Describe the fault. It names the object's reads, because a replay lacks whatever they have changed."""
+    reads = [name for name, flags in record.info.methods.items() if flags & MethodFlag.READONLY][:_NAMED_READS]
+    hint = f" (does a @readonly method change the object: {', '.join(reads)}?)" if reads else ""
+    return f"answers differently in a replay than it did when it was called{hint}"

@@ -766,9 +766,9 @@ class Service:
         self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
-        rules = EDITION, self._entropy(ENTROPY_BYTES), compares, self._take_replied() if self.unchecked else ()
+        rules = EDITION, self._entropy(ENTROPY_BYTES), compares
         head = self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts
-        batch = Batch(*head, *outcomes, *rules)
+        batch = Batch(*head, *outcomes, *rules, replied=self._take_replied() if self.unchecked else ())
         self._checked_slot = applied
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import gc
 import importlib
+import math
 import os
 import shutil
 import signal
@@ -394,6 +396,27 @@ def test_followers_that_answer_differently_get_the_state_that_has_answered() -> 
             assert here.state(index, load=True).objects.instance(here.ensemble, bad).total == told
         assert {note.subject for each in here.directory().members for note in each.divergences} == {"Buggy.diverge"}
         here.stop(Role.REPLICA, leader_of(here))
+        assert call(here, bad, "read") == told
+
+
+@SLOW
+def test_an_orderly_stop_leaves_no_answer_unchecked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.roles.replica._CATCH_UP_S", PATIENCE_S)
+    with members(replicas=2, storage=str(tmp_path), **QUICK) as here:
+        bad, index = here.create(Buggy).object_id, leader_of(here)
+        until(lambda: min(here.applied_slots()) and not here.roles[Role.REPLICA, index]._service._compare_at_ns)
+        monkeypatch.setattr("concoord_ray.serving.service._DIGESTS_WAIT_S", math.inf)
+        told, roles = call(here, bad, "diverge"), [here.roles[Role.REPLICA, each] for each in range(2)]
+
+        async def stop() -> None:
+            slot = max([role.stop_serving() for role in roles])
+            assert not roles[index]._service._take_replied()
+            await asyncio.gather(*(role.save(slot) for role in roles))
+
+        here._run(stop())
+        for each in range(2):
+            here.stop(Role.REPLICA, each)
+        here.start(Role.REPLICA, 1 - index)
         assert call(here, bad, "read") == told
 
 

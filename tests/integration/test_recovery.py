@@ -1,4 +1,4 @@
-"""``recover`` starts an ensemble again after a lost majority or a divergence, from a replica or a backup."""
+"""``recover`` starts an ensemble again after a lost majority, from a replica or a backup."""
 
 from __future__ import annotations
 

@@ -47,6 +47,9 @@ class Oracle:
             raise self.answer
         return self if self.answer is NotImplemented else self.answer
 
+    @readonly
+    def peek(self) -> None: ...
+
     def wait(self, _concoord_command: Any) -> Any:
         return self.queue.get(_concoord_command=_concoord_command)
 
@@ -101,6 +104,7 @@ class Model:
 def test_another_answer_is_a_fault_that_names_its_method(answered: Any, replayed: Any) -> None:
     (fault,) = faults(answered, replayed)
     assert (fault.method, fault.entry) == ("Oracle.ask", 0)
+    assert "peek" in fault.cause
 
 
 def test_the_answer_to_a_call_that_has_waited_is_checked_too() -> None:
@@ -113,12 +117,13 @@ def test_the_answer_to_a_call_that_has_waited_is_checked_too() -> None:
         ([(1, 2)] * 2, [(1, 2), pickle.loads(pickle.dumps((1, 2)))]),
         (set([0, 8]), set([8, 0])),  # noqa: C405
         (dict.fromkeys(range(500)), dict.fromkeys(reversed(range(500)))),
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
         ({(1,): 1, None: 2}, {None: 2, (1,): 1}),
         (np.eye(2), np.asfortranarray(np.eye(2))),
         (ValueError(f"bad {id(1)}"), ValueError("worded otherwise")),
         (NotImplemented, NotImplemented),  # The object itself, whose state differs.
     ],
-    ids=["shared", "set", "dict", "other keys", "array", "exception", "handle"],
+    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "exception", "handle"],
 )
 def test_an_equal_answer_is_no_fault(answered: Any, replayed: Any) -> None:
     assert faults(answered, replayed) == []
