@@ -21,10 +21,10 @@ from typing_extensions import override
 
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.client import calls
-from concoord_ray.client.block_context import current_block
+from concoord_ray.client.block_context import before_acquire, current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, sent_arguments
+from concoord_ray.client.calls import GIVES_BACK, PARKS, TAKES, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.client.listings import KeyIterator
@@ -205,7 +205,14 @@ class Method(Generic[P, R]):
 
         The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
-        return self._aio(args, kwargs, self._owner or current_owner(), calling_line() if self._flags & PARKS else None)
+        return self._aio(args, kwargs, self._begin(), calling_line() if self._flags & PARKS else None)
+
+    def _begin(self) -> str:
+        """Return the name of a new call's caller. What that caller starts after an acquire belongs to its grant."""
+        owner = self._owner or current_owner()
+        if self._flags & TAKES:
+            before_acquire(self._handle.concoord_attachment().client, self._handle.concoord_info(), owner)
+        return owner
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
         if args or kwargs:
@@ -295,7 +302,7 @@ class Method(Generic[P, R]):
 
         ``owner`` names the caller; by default that is the current thread or task.
         """
-        owner = owner or self._owner or current_owner()
+        owner = owner or self._begin()
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         used = [] if used is None else used
@@ -305,7 +312,7 @@ class Method(Generic[P, R]):
         if used:
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
-        block = current_block(client, self._handle.concoord_info(), owner)
+        block = current_block(client, self._handle.concoord_info(), owner, is_acquire=self._flags & TAKES != 0)
         return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block)
 
 

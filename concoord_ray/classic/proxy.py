@@ -28,9 +28,9 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
-from concoord_ray.client.block_context import current_block
+from concoord_ray.client.block_context import before_acquire, current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager
-from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
+from concoord_ray.client.calls import TAKES, current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.client.listings import list_all
@@ -207,6 +207,8 @@ class _ProxiedObject(NamedTuple):
 
     def command(self, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Build the ``Call`` command for a method, as a call of the current thread or task."""
+        if int(self.flags.get(method, 0)) & TAKES:
+            before_acquire(client, self.info, current_owner())
         return self.command_of(client, current_owner(), method, args, kwargs)
 
     def command_of(
@@ -215,7 +217,7 @@ class _ProxiedObject(NamedTuple):
         """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
-        block = current_block(client, self.info, owner)
+        block = current_block(client, self.info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)
         return Call(self.info.object_id, method, owner, self.arguments(method, args, kwargs), block=block)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:

@@ -2,6 +2,8 @@
 
 Code belongs to the blocks that it is in, and to those in which its task or thread was started, even after they have
 ended. A call names the innermost such block of its object, and the ensemble finds the grant (``objects.expiries``).
+An ``acquire`` without ``with`` begins a block too, for the tasks and threads that its caller starts afterwards. That
+one is *implicit*: it lasts until the caller acquires the object again, and does not bind the caller itself.
 
 The blocks are in a context variable, which asyncio passes on to tasks. Python does not pass it on to threads. So the
 first block of a process wraps ``Thread.start`` and ``ThreadPoolExecutor.submit``, as OpenTelemetry does for its spans.
@@ -14,6 +16,7 @@ import functools
 import itertools
 import os
 import threading
+import weakref
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
@@ -24,7 +27,7 @@ from msgspec.structs import replace
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.owners import IN_TASK, BlockId
 
-#: Tasks that each start the next one in a block inherit ever more ended blocks. Only the innermost so many are kept.
+#: Ended blocks pile up in a chain of tasks, and implicit ones over a family's keys. Only the innermost so many stay.
 _MOST_ENDED = 64
 
 _numbers = itertools.count(1)
@@ -35,18 +38,19 @@ if hasattr(os, "register_at_fork"):
 
 
 class BlockContext:
-    """One ``with`` block over some objects of a client, as the code in it sees it."""
+    """One block over some objects of a client, as the code in it sees it."""
 
-    def __init__(self, client: object, objects: Iterable[ObjectInfo], holder: str, *, is_exact: bool) -> None:
-        is_private = "/" in holder or threading.current_thread() is not threading.main_thread()
-        self.id = BlockId(holder, next(_numbers), is_exact, is_private)
+    def __init__(self, client: object, objects: Iterable[ObjectInfo], holder: str, *, is_exact: bool = False) -> None:
+        self.id = BlockId(holder, next(_numbers), is_exact)
         self.objects = {_key(client, each) for each in objects}
+        self.is_implicit = False
 
-    def enter(self) -> None:
+    def enter(self, *, instead_of: BlockContext | None = None) -> None:
         """Let the running code, and what it starts from now on, belong to this block."""
         _pass_on_to_threads()
-        outer = _blocks.get()
-        _blocks.set((*(each for each in outer[:-_MOST_ENDED] if each.id.is_open), *outer[-_MOST_ENDED:], self))
+        outer = [each for each in _blocks.get() if each is not instead_of]
+        lasting = [each for each in outer[:-_MOST_ENDED] if each.id.is_open and not each.is_implicit]
+        _blocks.set((*lasting, *outer[-_MOST_ENDED:], self))
 
     def leave(self) -> None:
         """End the block. What was started in it now belongs to a grant that is over. Safe to repeat, on any thread."""
@@ -59,16 +63,28 @@ class BlockContext:
         return is_holder and not (self.id.is_open and caller == self.id.holder)
 
 
-def current_block(client: object, info: ObjectInfo, caller: str) -> BlockId | None:
-    """Return the innermost block of an object that the running code belongs to, or None if there is none."""
-    for block in reversed(_blocks.get()):
-        if _key(client, info) in block.objects and not block.is_left_by(caller):
-            return block.id
-    return None
+def before_acquire(client: object, info: ObjectInfo, caller: str) -> None:
+    """Begin an implicit block, unless the caller is in a ``with`` block of its own over this object."""
+    outer = _innermost(client, info, caller)
+    if outer is None or outer.is_implicit or outer.id.holder != caller:
+        block = BlockContext(client, (info,), caller)
+        block.is_implicit = True
+        block.enter(instead_of=outer if outer and outer.is_implicit else None)
+
+
+def current_block(client: object, info: ObjectInfo, caller: str, *, is_acquire: bool) -> BlockId | None:
+    """Return the block that a call of an object belongs to, or None if there is none."""
+    block = _innermost(client, info, caller) if _blocks.get() else None
+    return None if block is None or (block.is_implicit and block.id.holder == caller and not is_acquire) else block.id
+
+
+def _innermost(client: object, info: ObjectInfo, caller: str) -> BlockContext | None:
+    key = _key(client, info)
+    return next((each for each in reversed(_blocks.get()) if key in each.objects and not each.is_left_by(caller)), None)
 
 
 def _key(client: object, info: ObjectInfo) -> object:
-    return client, info.family or info.object_id, info.subscript
+    return weakref.ref(client), info.family or info.object_id, info.subscript
 
 
 def _run_in(blocks: tuple[BlockContext, ...], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -77,6 +93,11 @@ def _run_in(blocks: tuple[BlockContext, ...], function: Callable[..., Any], /, *
         return function(*args, **kwargs)
     finally:
         _blocks.reset(before)
+
+
+def _run_thread(blocks: tuple[BlockContext, ...], thread: threading.Thread, run: Callable[[], None]) -> None:
+    vars(thread).pop("run", None)  # It refers to the thread, which would then be freed only by the garbage collector.
+    _run_in(blocks, run)
 
 
 @functools.cache
@@ -88,7 +109,7 @@ def _pass_on_to_threads() -> None:
     @functools.wraps(start)
     def start_in_blocks(thread: threading.Thread) -> None:
         if blocks := _blocks.get():
-            vars(thread)["run"] = functools.partial(_run_in, blocks, thread.run)
+            vars(thread)["run"] = functools.partial(_run_thread, blocks, thread, thread.run)
         start(thread)
 
     @functools.wraps(submit)

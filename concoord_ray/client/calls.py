@@ -49,7 +49,7 @@ from concoord_ray.roles.wire import Result
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
-_BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
+TAKES, _BY_RECEIPT = map(int, (MethodFlag.TAKES, MethodFlag.BY_RECEIPT))
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
 #: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may

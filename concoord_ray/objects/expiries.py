@@ -29,7 +29,7 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 _MOST_EXPIRED = 10_000
 
 TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
-_NO_GRANT = "the grant that it means was released, or its holder's block, session or Ray task has ended"
+_NO_GRANT = "the grant that it means was released, or its holder has ended. If you mean another, pass its name="
 
 
 def too_late(action: str, why: str) -> GrantLost:
@@ -180,10 +180,13 @@ def meant(
     1. With a ``name``, it is the grant that was acquired with that name, in any process.
     2. In a block, they are those that the caller has acquired in it; or else the block's own, while the block is open.
     3. They are the caller's own.
-    4. Outside of blocks, it is the only grant of the caller's process or Ray task.
 
-    Raises RuntimeError instead of choosing among several grants by rule 1 or 4. A release that means no grant is a
-    signal, as in ``threading``, unless it has a name or its block is exact: then this raises GrantLost.
+    Any other grant of the caller's process may be another request's, so ``extend`` and ``lost`` never mean it. But
+    anyone may release, as in ``threading``. So a release that has no name and no exact block goes on:
+
+    4. It is the only grant of the caller's process or Ray task, if a ``ttl`` is involved. Else the release is a signal.
+
+    Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone.
     """
     caller, block = current().owner, current().owner.block
 
@@ -205,24 +208,19 @@ def meant(
         innermost = max(map(_block_of, held), default=0)
         grants = [each for each in own if _block_of(each) == block.number]
         grants = grants or [each for each in held if _block_of(each) == innermost] or own
-    else:
-        return of(caller) or _of_others(expiries, of(None), is_release=is_release)
-    if is_release and not grants and (name is not None or (block is not None and block.is_exact)):
+    elif not (grants := of(caller)) and not is_release and of(None):
+        raise _unknown("the grants of this process are those of other tasks or threads")
+    if grants or not is_release:
+        return grants
+    if name is not None or (block is not None and block.is_exact):
         raise too_late("release", _NO_GRANT)
-    return grants
+    grants = of(None)
+    is_timed = any(each.why or (expiries and expiries.first_due([each.number])) for each in grants)
+    return _only(grants, "in this process or Ray task") if is_timed else []
 
 
 def _block_of(grant: UnreleasedGrant) -> int:
     return 0 if grant.owner.block is None else grant.owner.block.number
-
-
-def _of_others(expiries: Expiries | None, grants: list[UnreleasedGrant], *, is_release: bool) -> list[UnreleasedGrant]:
-    """Apply rule 4 to the grants of the caller's scope. To a release, permits without a ``ttl`` are all the same."""
-    if is_release and not any(each.why or (expiries and expiries.first_due([each.number])) for each in grants):
-        return []
-    if not is_release and any(each.owner.block and each.owner.block.is_private for each in grants):
-        raise _unknown("the grants of this process include one in a block of another task or thread")
-    return _only(grants, "in this process or Ray task")
 
 
 def _only(grants: list[UnreleasedGrant], where: str) -> list[UnreleasedGrant]:
@@ -233,8 +231,8 @@ def _only(grants: list[UnreleasedGrant], where: str) -> list[UnreleasedGrant]:
 
 def _unknown(why: str) -> RuntimeError:
     return RuntimeError(
-        f"It is not known which grant this call means, so nothing was done: {why}. Make the call in the grant's with "
-        f"block, or in a task or thread started there. Or acquire with a name= of its own, and pass that name= here."
+        f"It is not known which grant this call means, so nothing was done: {why}. Make the call in a task or "
+        f"thread that the holder has started since the grant. Or acquire with a name= of its own, and pass that name=."
     )
 
 

@@ -208,10 +208,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
         """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
 
-        The grant is the one with this ``token``, or the one that was acquired with this ``name``. By default it is that
-        of the ``with`` block which the caller is in or was started in, or else the caller's own, or else the only one
-        of its process. Raises GrantLost if that grant is over, and RuntimeError if it has no ``ttl`` or if it is not
-        known which grant is meant. A retry is safe.
+        The grant is the one with this ``token``, or the one that was acquired with this ``name``. By default it is the
+        one in whose ``with`` block, or after whose ``acquire``, the calling task or thread was started; or the caller's
+        own. Raises GrantLost if that grant is over, and RuntimeError if it has no ``ttl`` or if it is not known which
+        grant is meant. A retry is safe.
         """
         return DMultiLock([self]).extend(seconds, token, name=name)
 

@@ -41,7 +41,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @stored("BlockId")
 class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The ``with`` block that a call belongs to. ``client.block_context`` says which block that is."""
+    """The block that a call belongs to. ``client.block_context`` says which block that is."""
 
     #: The name of the caller that has entered the block.
     holder: str
@@ -49,8 +49,6 @@ class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     number: int
     #: Whether a release in the block is only for the block's grant. Otherwise it may be a signal, as in ``threading``.
     is_exact: bool = False
-    #: Whether the holder is an asyncio task or not the main thread, and so may be one request among others.
-    is_private: bool = False
     is_open: bool = True
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import os
 import pickle
 import signal
@@ -228,6 +229,19 @@ def test_a_proxy_of_a_lock_is_a_context_manager() -> None:
         Proxy(served.where),
     ):
         pass
+
+
+def test_a_thread_of_a_proxys_holder_means_the_grant_in_which_it_was_started() -> None:
+    with serving(objects.Lock) as served, ThreadPoolExecutor(1) as pool:
+        call = Proxy(served.where)._concoord_call
+        call("acquire", (), {"ttl": 600})
+        earlier = contextvars.copy_context()
+        assert pool.submit(call, "extend", (600,), {}).result(20)
+        call("release", (), {})
+        with call("holding", (), {"ttl": 600}):
+            assert pool.submit(call, "extend", (600,), {}).result(20)
+            with pytest.raises(RuntimeError, match="too late"):
+                earlier.run(pool.submit, call, "extend", (600,), {}).result(20)
 
 
 def test_a_proxy_runs_wait_for_and_holding_in_the_caller() -> None:

@@ -180,6 +180,39 @@ def test_a_call_reaches_only_the_grant_that_it_means(
     requests.run(story())
 
 
+@pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
+def test_an_acquire_without_a_block_is_for_what_its_caller_starts_afterwards(
+    concoord_local: LocalEnsemble, requests: Requests, kind: Kind
+) -> None:
+    held = kind.make()
+    acquire, release = getattr(held, kind.release.replace("release", "acquire")), getattr(held, kind.release)
+
+    async def request(*, is_over: bool) -> tuple[Helper, Helper]:
+        before = requests.helper()
+        await asyncio.create_task(acquire.aio(ttl=10))  # As ``asyncio.wait_for`` does.
+        after = requests.helper()
+        assert await after(held.extend, 20) is True
+        if is_over:
+            await release.aio()
+        return before, after
+
+    async def story() -> None:
+        stranger, of_a = await asyncio.create_task(request(is_over=True))
+        _, of_b = await asyncio.create_task(request(is_over=False))
+        assert (await of_a(held.extend, 1), await stranger(held.extend, 1)) == (GrantLost, "unknown")
+        concoord_local.advance(19)
+        assert await of_b(held.extend, 1) is True
+
+    requests.run(story())
+
+
+def test_a_thread_of_a_block_is_freed_without_the_garbage_collector(concoord_local: LocalEnsemble) -> None:
+    with concoord.Lock.remote():
+        (started := threading.Thread()).start()
+    started.join(WAIT_S)
+    assert "run" not in vars(started)
+
+
 def test_the_rule_holds_for_a_lock_in_a_users_class(concoord_local: LocalEnsemble, requests: Requests) -> None:
     printer = Printer.remote()  # type: ignore[attr-defined]
 
@@ -213,7 +246,8 @@ def test_a_block_is_not_the_next_block_of_its_holder(cls: Any, thread: Callable[
         assert thread(held.extend, 10)
     with held.holding(ttl=10):
         assert thread(held.extend, 10), "the pool's thread was started in the first block"
-        assert contextvars.Context().run(thread, held.extend, 10), "the only grant is the main thread's"
+        with pytest.raises(RuntimeError, match="not known which grant"):
+            contextvars.Context().run(thread, held.extend, 10)
         with pytest.raises(GrantLost):
             earlier.run(thread, held.extend, 10)
 

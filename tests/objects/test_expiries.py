@@ -133,17 +133,16 @@ def test_after_a_forced_release_the_old_holder_is_told_and_frees_nothing(cls: ty
 
 
 @EXCLUSIVE
-@pytest.mark.parametrize("renewer", ["a", "a:heartbeat"])
-def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str, release: str, renewer: str) -> None:
+def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str, release: str) -> None:
     story = RestoredStory(cls)
     story.does("a", acquire, ttl=2)
     story.does("b", acquire, ttl=9)
     for _ in range(3):
         assert story.waits_for(1.5) == {}
-        assert story.does(renewer, "extend", 2) == {renewer: True}
+        assert story.does("a", "extend", 2) == {"a": True}
     assert story.does("stranger", "extend", 60) == {"stranger": GrantLost}
     assert story.waits_for(2) == {"b": True}
-    assert story.does(renewer, "extend", 60) == {renewer: GrantLost}
+    assert story.does("a", "extend", 60) == {"a": GrantLost}
     assert story.does("a", release) == {"a": GrantLost}
     assert story.does("b", "extend", 1) == {"b": True}, "an extension may shorten"
     story.waits_for(1)
