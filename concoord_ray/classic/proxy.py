@@ -217,8 +217,10 @@ class _ProxiedObject(NamedTuple):
         """Build the ``Call`` command for a method, with the given ``owner``."""
         if IN_TASK in owner:
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
-        block = current_block(client, self.info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)
-        return Call(self.info.object_id, method, owner, self.arguments(method, args, kwargs), block=block)
+        info, encoded = self.info, self.arguments(method, args, kwargs)
+        keys = ((info.family, info.subscript),) if info.subscript else ()
+        block = current_block(client, info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)
+        return Call(info.family or info.object_id, method, owner, encoded, family_keys=keys, block=block)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""

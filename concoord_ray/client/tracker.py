@@ -543,6 +543,15 @@ class CallTracker(LeaderClient):
             if call.state is NEW:  # The fast path has numbered it, and perhaps not sent it.
                 self.requests.drop(entry)
 
+    def acknowledge_taken(self, run_finalizers: Callable[[], None]) -> None:
+        """Acknowledge the replies that their callers have received."""
+        taken = [call for call in self._answered.copy() if call.is_taken]
+        run_finalizers()  # They may cancel calls in ``taken``.
+        for call in taken:
+            if call.state is ANSWERED:
+                del self._answered[call]
+                self._acknowledge(call)
+
     def _acknowledge(self, call: PendingCall) -> None:
         session, entry = self._session, call.entry
         if session is not None and entry is not None and session.id == entry.session and not call.readonly:
@@ -704,12 +713,7 @@ class CallTracker(LeaderClient):
 
     @override
     def tick(self, now_s: float) -> None:
-        taken = [call for call in self._answered.copy() if call.is_taken]
-        self._on_tick()  # Its finalizers may cancel calls in ``taken``.
-        for call in taken:
-            if call.state is ANSWERED:
-                del self._answered[call]
-                self._acknowledge(call)
+        self.acknowledge_taken(self._on_tick)
         if self.requests.is_handing_over(now_s):
             self._patient_until_s = now_s + self._config.cancel_timeout_s
         self._give_up_timed_out(now_s)

@@ -10,13 +10,16 @@ import contextlib
 import re
 import reprlib
 from collections.abc import Callable
+from types import CodeType
 from typing import Any
 
 from typing_extensions import override
 
 from concoord_ray.pickling.comparing import ExactWalk, Unreadable
 from concoord_ray.pickling.digest import TooTangled
+from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.introspection import ADDRESS, read_signature
 
 _LONGEST_TEXT = 80
@@ -61,12 +64,21 @@ def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
         else:
             with contextlib.suppress(TooTangled, Unreadable):
                 digest = _EqualityWalk(info_of).hashed([value])[-6:].hex()
-                texts[name] = f"{ADDRESS.sub('', reprlib.repr(value))[:_LONGEST_TEXT]} (hash {digest})"
+                texts[name] = f"{_Shown().repr(value)[:_LONGEST_TEXT]} (hash {digest})"
     return texts
 
 
 def _handle_text(info: ObjectInfo) -> str:
     return f"<concoord handle {info.class_name} {f'#{info.object_id}' if info.name is None else repr(info.name)}>"
+
+
+class _Shown(reprlib.Repr):
+    """On a replica, shows an object by its class: its repr may be another on the other replicas."""
+
+    @override
+    def repr_instance(self, x: Any, level: int) -> str:
+        is_shown = executing() is None or type(x) in PLAIN_TYPES
+        return ADDRESS.sub("", super().repr_instance(x, level)) if is_shown else f"<{type(x).__name__}>"
 
 
 class _EqualityWalk(ExactWalk):
@@ -80,6 +92,8 @@ class _EqualityWalk(ExactWalk):
     def hashed(self, value: Any) -> bytes:
         if (info := self._info_of(value)) is not None:
             value = _handle_text(info)
+        elif type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
+            value = value.replace(co_consts=own_constants(value))
         return super().hashed(int(value) if type(value) is float and value.is_integer() else value)
 
     @override

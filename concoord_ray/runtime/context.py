@@ -162,9 +162,11 @@ def key() -> str | int:
 
 
 def _receivers(frame: FrameType | None) -> Iterator[Any]:
-    """Yield the ``self`` of each method that the executing call is in, the innermost first."""
+    """Yield the ``self`` of each method, or lambda in one, that the executing call is in, the innermost first."""
     while frame is not None and (code := frame.f_code) is not CallContext.run.__code__:
-        if code.co_argcount and hasattr(type(first := frame.f_locals.get(code.co_varnames[0])), code.co_name):
+        if "self" in code.co_freevars:
+            yield frame.f_locals.get("self")
+        elif code.co_argcount and hasattr(type(first := frame.f_locals.get(code.co_varnames[0])), code.co_name):
             yield first
         frame = frame.f_back
 

@@ -422,7 +422,7 @@ class ObjectTable:
 
     def target_of(self, command: Call) -> int:
         """Return the id of the object that a call is for. If that is a key without an object, return its family's."""
-        keys = command.family_keys
+        keys = () if command.method in FAMILY_METHODS else command.family_keys
         record = self.keyed(keys[0]) if keys and keys[0][0] == command.object_id else None
         return command.object_id if record is None else record.info.object_id
 
@@ -434,11 +434,8 @@ class ObjectTable:
         return [each for each in self._objects.values() if each.info.family == object_id]
 
     def _contains(self, family: Record, command: Call) -> bool:
-        def contains(key: Any) -> bool:
-            return self.keyed((family.info.object_id, subscript_of(key))) is not None
-
         args, kwargs = self._arguments(family, command, [])
-        return contains(*args, **kwargs)
+        return self.keyed((family.info.object_id, subscript_of(*args, **kwargs))) is not None
 
     def _configure(self, family: Record, context: CallContext, command: Call) -> None:
         """Give a family other arguments for its next objects. If they are refused, it keeps the present ones."""
@@ -466,7 +463,7 @@ class ObjectTable:
                 break  # In a constructor the record has no instance yet.
             for other in (other for group in groups for other in group.objects.values() if other.instance is each):
                 return other.info.subscript
-        return own.info.subscript
+        return subscript_of("") if own.info.is_family else own.info.subscript  # A family constructs ``Blueprint.new``.
 
     def blueprint(self, family_id: int) -> Blueprint | None:
         """Return the blueprint of a family. Return None if the family is deleted, frozen or not loaded."""

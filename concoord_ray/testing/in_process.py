@@ -210,6 +210,8 @@ class LocalEnsemble:
         """
         if not 0 <= seconds <= LONGEST_DELAY_S:
             raise ValueError(f"advance({seconds!r}): give a number of seconds from 0 to {LONGEST_DELAY_S:.0e}")
+        for replica in self._clock.replicas:
+            replica.acknowledge()
         self._clock.advance(round(seconds * 1e9))
 
     def restart(self) -> None:

@@ -13,7 +13,7 @@ from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import EDITION, ENTROPY_BYTES, Batch, Entry
+from concoord_ray.protocol.commands import EDITION, ENTROPY_BYTES, Acknowledge, Batch, Entry
 from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -81,6 +81,15 @@ class InProcessReplica:
         client.on_loop(perform)
         while not (client.is_closed or is_settled.wait(_POLL_S)):
             pass
+
+    def acknowledge(self) -> None:
+        """Acknowledge the items that were taken from queues. A real client does so once some time has passed."""
+        with self._lock:
+            has_items = any(each.primitive._GETS_ITEMS_BACK for each in self.machine.state.revocable())
+        if has_items:
+            self.client.on_loop(self.client.tracker.acknowledge_taken, self.client.tracker.perform)
+            self.settle()
+            self.client.call(Acknowledge())
 
     def read(self, entry: Entry) -> Reply:
         """Answer a read."""

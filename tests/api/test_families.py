@@ -14,6 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.objects.locks import Lock
 from concoord_ray.testing import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
@@ -211,7 +212,7 @@ def test_keys_are_asked_for_and_listed_without_creating_any(accounts: Any, monke
             use()
 
 
-def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any) -> None:
+def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any, concoord_local: LocalEnsemble) -> None:
     @concoord.replicated
     class Named:
         def __init__(self, shared: Any) -> None:
@@ -220,11 +221,45 @@ def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any) -> None
         def keys(self) -> list[Any]:
             return [self._key]
 
+        def rename_later(self, other: Any = None) -> Any:
+            other.rename_later() if other else concoord.call_later(1, lambda: setattr(self, "_key", concoord.key() * 2))
+
+    @concoord.replicated
+    class Labelled(Lock):
+        def __init__(self) -> None:
+            super().__init__()
+            self._key = concoord.key()
+
+        def _is_as_new(self, new: Any) -> bool:
+            return super()._is_as_new(new)
+
+    assert Labelled.options(name="labelled").keyed()["a"].acquire()  # type: ignore[attr-defined]
     assert accounts["a"].whose(accounts[2], accounts["c"]) == ["a", 2, "c"]
     named: Any = Named.options(name="named").keyed(accounts["a"])  # type: ignore[attr-defined]
     assert named[7].keys() == [7]
     concoord.upgrade(named, Named, lambda it: setattr(it, "_key", -int(concoord.key())), force=True)
     assert named[7].keys() == [-7]
+    named[1].rename_later(named[7])
+    concoord_local.advance(1.1)
+    assert named[7].keys() == [14]
+
+
+def test_configure_takes_any_argument_and_records_it_alike_on_all_replicas(accounts: Any) -> None:
+    class Plan: ...
+
+    values: list[Any] = [accounts["a"], [accounts["a"]], Plan(), {"of": Plan}, lambda: 1]
+    for value in values:
+        accounts.configure(value)
+        Account.options(name="accounts").keyed(value)  # A warning would be an error.
+        assert "0x" not in concoord.get("accounts").concoord_info().given["balance"]
+
+
+def test_a_used_queue_goes_when_the_local_clock_moves(concoord_local: LocalEnsemble) -> None:
+    queues = concoord.Queue[int].options(name="queues").keyed()
+    queues["a"].put(1)
+    queues["a"].task_done(queues["a"].get())
+    concoord_local.advance(1.1)
+    assert "a" not in queues
 
 
 def test_a_read_keeps_an_idle_key_and_a_watch_notices_its_end(concoord_local: LocalEnsemble) -> None:

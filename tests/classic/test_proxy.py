@@ -32,9 +32,10 @@ from concoord_ray.errors import (
     SessionExpired,
 )
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import About, ObjectInfo
+from concoord_ray.protocol.commands import About, Call, Lookup, ObjectInfo
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.signatures import wait_parameters
+from tests.machine.log import creation
 from tests.support.members import Members, members
 
 PATIENCE_S = 20.0
@@ -205,6 +206,17 @@ def test_the_default_repr_has_no_memory_address() -> None:
 def test_a_process_has_one_connection_to_an_ensemble() -> None:
     with serving(objects.Counter) as served:
         assert connect(served.where) is connect(f"127.0.0.1:1,{served.where}")
+
+
+def test_a_proxy_of_a_key_follows_the_key_as_a_handle_does() -> None:
+    with serving(objects.Counter) as served:
+        client = served.ensemble.client
+        family = client.call(msgspec.structs.replace(creation(objects.Event, name="events"), is_family=True)).object_id
+        client.call(Call(family, "set", "main", b"", family_keys=((family, "1"),)))
+        other = Served(served.ensemble, client.call(Lookup("events[1]"), readonly=True))
+        event = Proxy(other.where)
+        assert [event._concoord_call(each, (), {}) for each in ("is_set", "clear", "is_set")] == [True, None, False]
+        other.endpoint.close()
 
 
 def test_an_endpoint_without_an_object_gives_the_only_named_one() -> None:
