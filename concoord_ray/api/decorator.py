@@ -36,27 +36,17 @@ import ray
 
 from concoord_ray.api import module_handles
 from concoord_ray.api.determinism import Determinism, check
-from concoord_ray.api.ensemble import ensembles_in, full_name, handle_of, init, is_replaced, name_prefix
+from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
-from concoord_ray.client.parts import PartsReached
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, stand_in
+from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, stand_in
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
-from concoord_ray.errors import (
-    CallTimeout,
-    ConfigurationError,
-    NoSuchObject,
-    OutcomeUnknown,
-    Overloaded,
-    Quarantined,
-    QuorumLost,
-    SessionExpired,
-)
+from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.resolving import package_of
 from concoord_ray.pickling.state import named
@@ -85,6 +75,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.families import IDLE_TTL
+from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.ray_private.worker import is_forked
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
@@ -101,9 +92,6 @@ C = TypeVar("C", bound=type[Typed])
 H_co = TypeVar("H_co", covariant=True)
 
 _OURS = f"{__name__.partition('.')[0]}."
-
-#: If one ensemble of a family has not answered after this long, ``keyed`` asks the next.
-_ASK_NEXT_S = 2.0
 
 _warned: WeakSet[type] = WeakSet()
 
@@ -199,11 +187,13 @@ class ReplicatedClass(Generic[P, H_co]):
         Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
         ensemble that is in both, and before it can call a key.
         """
-        if (found := _find_complete(creation)) is not None:
-            return self._create_in(found, creation, texts)
-        parts = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]
-        cast("SpreadHandle", parts[0]).concoord_link()
-        return parts[0]
+        if not ray.is_initialized() and find_attachment(creation.ensembles[0]) is None:
+            ray.init()  # The cluster that this connects to may have the family.
+        if (found := find_complete(creation.name or "", creation.ensembles)) is not None:
+            return self._create_in(attachment_to(found), creation, texts)
+        parts: Any = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]
+        parts[0].concoord_update(linked(parts[0].concoord_info()))
+        return cast("H_co", parts[0])
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
@@ -264,26 +254,6 @@ class ReplicatedClass(Generic[P, H_co]):
             idle_ttl_s=self._idle_ttl_s,
             ensembles=ensembles if len(ensembles) > 1 else (),
         )
-
-
-def _find_complete(creation: Create) -> Attachment | None:
-    """Return the attachment to an ensemble that knows all parts of a family; None if some may have to be created.
-
-    The first ensemble that answers decides. Those to which this process is connected are asked first.
-    """
-    connected = {each.plan.name for each in attachments()}
-    for name in sorted(creation.ensembles, key=lambda each: each not in connected):
-        if (attachment := find_attachment(name)) is None:
-            continue
-        try:
-            info = attachment.client.call(Lookup(creation.name or ""), readonly=True, timeout_s=_ASK_NEXT_S)
-        except NoSuchObject:
-            return None
-        except (CallTimeout, OutcomeUnknown, QuorumLost):
-            continue
-        is_lost = any(is_replaced(each, part[0]) for each, part in zip(info.ensembles, info.parts, strict=False))
-        return attachment if info.ensembles != creation.ensembles or (info.parts and not is_lost) else None
-    return None
 
 
 def _info_of(value: Any) -> ObjectInfo | None:
@@ -620,35 +590,41 @@ def upgrade(
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
-    handle = handle_of(name_or_handle, ensembles_in(ensemble or chosen.get("ensemble"))[0], chosen.get("namespace"))
-    if isinstance(handle, SpreadHandle):
-        return _upgrade_parts(handle, lambda part: upgrade(part, decorated, migrate, classes=classes, force=force))
+    handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
     if handle.concoord_info().subscript:
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_info().object_id, cls.__name__, encoded, methods, about, pickled, others, force)
-    with _advising_take_over(handle.concoord_attachment()):
-        info = _send_upgrade(handle, command)
-    confirm_upgrade(handle.concoord_attachment().client, info)
-    handle.concoord_update(info)
-    if info.about.class_id != about.class_id:
-        text = (
-            f"{handle!r} has had this version of {cls.__name__} before, and keeps its later one (version "
-            f"{info.version}). To go back, upgrade with force=True."
-        )
-        _warn(text, EditedClassWarning)
+    if isinstance(handle, SpreadHandle):
+        _upgrade_parts(handle, command)
+    else:
+        _upgrade_one(handle, command)
     return handle
 
 
-def _upgrade_parts(family: SpreadHandle, upgrade_part: Callable[[Handle[Any]], Handle[Any]]) -> Handle[Any]:
-    progress = PartsReached(f"upgrade() of {family.name!r}", family.concoord_info().ensembles)
-    for name, part in (parts := family.concoord_parts()).items():
-        with progress.step(name):
-            upgrade_part(part)
-    progress.check()
-    family.concoord_update(parts[family.concoord_ensemble_name()].concoord_info())
-    return family
+def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
+    with _advising_take_over(handle.concoord_attachment()):
+        info = _send_upgrade(handle, msgspec.structs.replace(command, object_id=handle.concoord_info().object_id))
+    confirm_upgrade(handle.concoord_attachment().client, info)
+    handle.concoord_update(info)
+    if info.about.class_id != command.about.class_id:
+        text = (
+            f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
+            f"{info.version}). To go back, upgrade with force=True."
+        )
+        _warn(text, EditedClassWarning)
+
+
+def _upgrade_parts(family: SpreadHandle, command: Upgrade) -> None:
+    """Upgrade all parts. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
+    last = max(family.concoord_info().ensembles) if command.force else ""
+    if last:
+        info = (part := family.concoord_parts()[last]).concoord_look_up()
+        text = f"{lineage_of(part.concoord_reference()[0])} {info.object_id} {info.version}"
+        command = msgspec.structs.replace(command, upgrade_id=text.encode())
+    family.concoord_in_each("upgrade", lambda part: _upgrade_one(part, command), last)
+    family.concoord_update(family.concoord_look_up())
 
 
 def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:

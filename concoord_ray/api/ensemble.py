@@ -21,14 +21,15 @@ from pathlib import Path
 from typing import Any, TypeVar, cast, get_origin, overload
 
 import ray
+from msgspec.structs import replace
 
 from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.archive.standing import Wish
 from concoord_ray.client.listings import all_uses, list_all
-from concoord_ray.client.parts import PartsReached
+from concoord_ray.client.parts import in_each
 from concoord_ray.cluster import actors, environment, records, wishes
-from concoord_ray.cluster.attachment import ask, attachment_to, check_has_members, detach, stand_in
+from concoord_ray.cluster.attachment import ask, ask_any, attachment_to, check_has_members, detach, stand_in
 from concoord_ray.cluster.driver_exit import watch_exit
 from concoord_ray.cluster.liaison import first_run
 from concoord_ray.cluster.lookout import find_stopped
@@ -55,6 +56,7 @@ from concoord_ray.protocol.commands import (
     DescribeObject,
     DiscardCalls,
     EndSession,
+    LinkParts,
     ListObjects,
     ListUses,
     ListWaits,
@@ -457,10 +459,10 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
         raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
     of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
     name = full_name(name, namespace or of_class.get("namespace"))
-    attachment, info = ask(ensembles_in(ensemble or of_class.get("ensemble"))[0], Lookup(name))
+    attachment, info = ask_any(ensembles_in(ensemble or of_class.get("ensemble")), Lookup(name))
     if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
         raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
-    return Handle(attachment.plan.name, attachment.plan.ensemble, info)
+    return Handle(attachment.plan.name, attachment.plan.ensemble, info if info.parts else linked(info))
 
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
@@ -552,7 +554,7 @@ def _present_id(handle: Handle[Any]) -> int | None:
     info, client = handle.concoord_info(), handle.concoord_attachment().client
     if not info.subscript:
         return info.object_id
-    client.call(Lookup("", info.family), readonly=True)  # Raises NoSuchObject if the family was deleted.
+    handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
     with contextlib.suppress(NoSuchObject):
         found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True)
         return found.object_id if found.family == info.family else None
@@ -577,12 +579,9 @@ def delete(
     its holder's release would reach the new object.
     """
     handle = handle_of(target, ensemble, namespace)
-    if isinstance(handle, SpreadHandle):  # A part may have been restored, or created again, since the handle was made.
-        info = handle.concoord_attachment().client.call(Lookup("", handle.concoord_info().object_id), readonly=True)
-        if info.parts and handle.concoord_ensemble_name() in info.ensembles:
-            handle.concoord_update(info)
-            _delete_parts(handle, force=force)
-            return
+    if handle.concoord_info().is_family and handle.concoord_ensemble_name() in handle.concoord_info().ensembles:
+        _delete_parts(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=bool(force))
+        return
     if (object_id := _present_id(handle)) is None:
         return
     try:
@@ -592,17 +591,19 @@ def delete(
             raise
 
 
-def _delete_parts(family: SpreadHandle, *, force: bool) -> None:
-    """Delete a family in all its ensembles. The handle's own part stays until the others are gone, for a repeat."""
-    progress = PartsReached(f"delete() of {family.name!r}", family.concoord_info().ensembles)
-    *others, (own_name, own) = family.concoord_parts().items()
-    for name, part in others:
-        with progress.step(name), contextlib.suppress(NoSuchObject):  # An earlier attempt may have deleted it.
-            delete(part, force=force)
-    progress.check()
-    with progress.step(own_name):
-        delete(own, force=force)
-    progress.check()
+def _delete_parts(family: ObjectInfo, own: str, *, force: bool) -> None:
+    """Close all parts of a family, and only then free its name. The part in ``own`` goes last, for a repeat to find."""
+
+    def send(name: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
+        with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
+            attachment, info = ask(name, Lookup(family.name or ""))
+            if info.ensembles == family.ensembles and (is_trial or keeps_name or info.is_closed):
+                attachment.client.call(Delete(info.object_id, force, is_trial, keeps_name))
+
+    what = f"delete() of {family.name!r}"
+    in_each(f"{what} has changed nothing: its check", family.ensembles, functools.partial(send, is_trial=True))
+    in_each(what, family.ensembles, functools.partial(send, keeps_name=True))
+    in_each(what, family.ensembles, send, last=own)
 
 
 def resume(
@@ -619,6 +620,9 @@ def resume(
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
     handle = handle_of(target, ensemble)
+    if isinstance(handle, SpreadHandle):
+        handle.concoord_in_each("resume", functools.partial(resume, discard_calls=discard_calls))
+        return handle
     client, object_id = handle.concoord_attachment().client, _present_id(handle)
     if object_id is None:
         return handle
@@ -647,10 +651,27 @@ def ensembles_in(option: Any) -> tuple[str, ...]:
     return tuple(option)
 
 
-def is_replaced(name: str, ensemble_id: str) -> bool:
-    """Return whether the ensemble called ``name`` is known to be another now, without connecting to it."""
-    plan = None if is_forked() else _find_plan(name)
-    return plan is not None and plan.ensemble != ensemble_id and not are_related(plan.ensemble, ensemble_id)
+def find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
+    """Return an ensemble that knows all parts of a family, or refuses this list. None if parts may be missing."""
+    try:
+        attachment, info = ask_any(ensembles, Lookup(name))
+    except (ConfigurationError, NoSuchObject):
+        return None
+    plans = zip(() if is_forked() else map(_find_plan, info.ensembles), info.parts, strict=False)
+    is_complete = info.parts and all(plan is None or are_related(plan.ensemble, part[0]) for plan, part in plans)
+    return attachment.plan.name if is_complete or info.ensembles != ensembles else None
+
+
+def linked(family: ObjectInfo) -> ObjectInfo:
+    """Tell each part of a family where all are, and return it with these ``parts``; unchanged if one is missing."""
+    with contextlib.suppress(ConfigurationError, NoSuchObject):
+        found = {name: ask(name, Lookup(family.name or "")) for name in family.ensembles}
+        if all(info.ensembles == family.ensembles for _, info in found.values()):
+            parts = tuple((attachment.plan.ensemble, info.object_id) for attachment, info in found.values())
+            for _, (attachment, info) in sorted(found.items()):
+                attachment.client.call(LinkParts(info.object_id, parts))
+            return replace(family, parts=parts)
+    return family
 
 
 def _find_job_default() -> str | None:

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import functools
 import threading
-from collections.abc import Coroutine, Generator, Mapping
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from inspect import Signature
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
 
@@ -28,25 +28,17 @@ from concoord_ray.client.calls import GIVES_BACK, PARKS, TAKES, PendingCall, cur
 from concoord_ray.client.client import Client
 from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.client.listings import KeyIterator
-from concoord_ray.client.parts import PartsReached
+from concoord_ray.client.parts import in_each
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import (
-    Attachment,
-    ask,
-    attachment_to,
-    attachments,
-    find_attachment,
-    handled,
-    stand_in,
-)
+from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
 from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.sealed import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.pickling.versions import pin
-from concoord_ray.protocol.commands import Call, CallKey, Help, LinkParts, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, key_of, keyed_name, part_of, subscript_of
+from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, subscript_of
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
@@ -420,8 +412,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
             raise AttributeError(f"'handle' object has no public method {name!r}")
         if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
             try:
-                client = self.concoord_attachment().client
-                now = client.call(Lookup("", self._info.family or self._info.object_id), readonly=True)
+                now = self.concoord_look_up()
                 self.concoord_update(_for_key(now, self._info.subscript) if self._info.subscript else now)
             except (ConfigurationError, NoSuchObject) as error:
                 raise no_method(self._info, name) from error
@@ -470,6 +461,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
     def concoord_info(self) -> ObjectInfo:
         """Return this handle's cached ``ObjectInfo``: its object's id, name, class and methods."""
         return self._info
+
+    def concoord_look_up(self) -> ObjectInfo:
+        """Return the present ``ObjectInfo`` of this handle's object, or of its family. Raises NoSuchObject."""
+        lookup = Lookup("", self._info.family or self._info.object_id)
+        return cast("ObjectInfo", self.concoord_attachment().client.call(lookup, readonly=True))
 
     def concoord_update(self, info: ObjectInfo) -> None:
         """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object.
@@ -532,7 +528,8 @@ class _FamilyHandle(Handle[Any]):
     __iter__ = None  # Otherwise ``for`` would try the keys 0, 1, 2 and so on for ever.
 
     def __repr__(self) -> str:
-        return f"<concoord family of {self._info.class_name} {self._info.name!r} in {self._ensemble_name!r}>"
+        where = list(self._info.ensembles) or self._ensemble_name
+        return f"<concoord family of {self._info.class_name} {self._info.name!r} in {where!r}>"
 
     def __getitem__(self, key: str | int) -> Handle[Any]:
         """Return the handle for a key, without a call."""
@@ -553,11 +550,9 @@ class _FamilyHandle(Handle[Any]):
 
     def keys(self) -> KeyIterator:
         """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
-        parts = {name: (part._client, part._info.object_id) for name, part in self.concoord_parts().items()}
-        return KeyIterator(f"keys() of {self.name!r}", parts)
-
-    def _client(self) -> Client:
-        return self.concoord_attachment().client
+        parts = self.concoord_parts()
+        ids = {name: part._info.object_id for name, part in parts.items()}
+        return KeyIterator(f"keys() of {self.name!r}", ids, lambda name: parts[name].concoord_attachment().client)
 
     def concoord_parts(self) -> dict[str, _FamilyHandle]:
         """Return the family in each ensemble, by the ensemble's name."""
@@ -581,9 +576,6 @@ class _FamilyHandle(Handle[Any]):
 class SpreadHandle(_FamilyHandle):
     """The handle of a family in several ensembles. It is that of one part, which knows the others."""
 
-    def __repr__(self) -> str:
-        return f"<concoord family of {self._info.class_name} {self._info.name!r} in {list(self._info.ensembles)}>"
-
     def __eq__(self, other: object) -> bool:
         return isinstance(other, SpreadHandle) and (other.name, other._info.parts) == (self.name, self._info.parts)
 
@@ -604,40 +596,27 @@ class SpreadHandle(_FamilyHandle):
         return _SpreadConfigure(self, {})
 
     def _part_with(self, key: str | int) -> _FamilyHandle:
-        return self._part(part_of(subscript_of(key), len(self._info.ensembles)))
+        return self._part(home_of(subscript_of(key), self._info.ensembles))
 
-    def _part(self, index: int) -> _FamilyHandle:
+    def _part(self, name: str) -> _FamilyHandle:
         """Return the handle of one part, as if that were a whole family."""
         if not self._info.parts or self._ensemble_name not in self._info.ensembles:
-            self.concoord_link()
-        ensemble, family_id = self._info.parts[index]
+            raise ConfigurationError(
+                f"{self!r} is not complete, or is a copy. Create it with keyed(), restore it in each of these "
+                f"ensembles, or remove it with concoord.delete({self.name!r}, ensemble={self._ensemble_name!r})."
+            )
+        ensemble, family_id = self._info.parts[self._info.ensembles.index(name)]
         info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), parts=())
-        return _FamilyHandle(self._info.ensembles[index], ensemble, info)
+        return _FamilyHandle(name, ensemble, info)
 
     @override
     def concoord_parts(self) -> dict[str, _FamilyHandle]:
-        """This handle's own part comes last, so that its name leads to the others until they are deleted."""
-        parts = {name: self._part(index) for index, name in enumerate(self._info.ensembles)}
-        own = parts.pop(self._ensemble_name)
-        return {**parts, self._ensemble_name: own}
+        return {name: self._part(name) for name in self._info.ensembles}
 
-    def concoord_link(self) -> None:
-        """Find all parts, and tell each of them. Raises ConfigurationError if one is missing or has another list."""
-        name, ensembles, found = self.name or "", self._info.ensembles, {}
-        if self._ensemble_name not in ensembles:
-            raise ConfigurationError(f"{self!r} was found in {self._ensemble_name!r}, a copy that has only some keys.")
-        for each in ensembles:
-            with contextlib.suppress(NoSuchObject):
-                found[each] = ask(each, Lookup(name))
-            if each not in found or found[each][1].ensembles != ensembles:
-                raise ConfigurationError(
-                    f"{self!r} is not complete: the ensemble {each!r} lacks it. Create it with keyed(), restore it "
-                    f"there, or remove what there is with concoord.delete({name!r}, ensemble=...)."
-                )
-        parts = tuple((attachment.plan.ensemble, info.object_id) for attachment, info in found.values())
-        for attachment, info in found.values():
-            attachment.client.call(LinkParts(info.object_id, parts))
-        self._info = replace(self._info, parts=parts)
+    def concoord_in_each(self, what: str, do: Callable[[_FamilyHandle], object], last: str = "") -> None:
+        """Call ``do`` for each part, as ``client.parts.in_each`` does."""
+        parts = self.concoord_parts()
+        in_each(f"{what}() of {self.name!r}", parts, lambda name: do(parts[name]), last)
 
 
 class _SpreadMethod(NamedTuple):
@@ -652,38 +631,42 @@ class _SpreadMethod(NamedTuple):
 
 class _SpreadContains(_SpreadMethod):
     def __call__(self, key: Any) -> bool:
-        return self._method(resolved((key,), {})[0][0])(key)
+        return self._method(key)(key)
 
     async def aio(self, key: Any) -> bool:
         return await self._method((await resolved_async((key,), {}))[0][0]).aio(key)
 
     def remote(self, key: Any) -> ray.ObjectRef[bool]:
-        return self._method(resolved((key,), {})[0][0]).remote(key)
+        return self._method(key).remote(key)
 
-    def _method(self, key: str | int) -> Method[[Any], bool]:
-        return self.family._part_with(key).contains.options(**self.chosen)
+    def _method(self, key: Any) -> Method[[Any], bool]:
+        return self.family._part_with(*resolved((key,), {})[0]).contains.options(**self.chosen)
 
 
 class _SpreadConfigure(_SpreadMethod):
     def __call__(self, /, *args: Any, **kwargs: Any) -> None:
-        (args, kwargs), ensembles = resolved(args, kwargs), self.family.concoord_info().ensembles
-        used: list[Any] = []
-        sent_arguments(0, (), args, kwargs, used)
-        for name in ensembles:
-            check_ensemble(used, name)
-        progress = PartsReached(f"configure() of {self.family.name!r}", ensembles)
-        for name, part in self.family.concoord_parts().items():
-            with progress.step(name):
-                part.configure.options(**self.chosen)(*args, **kwargs)
-        progress.check()
+        self._in_each(lambda method: method(*args, **kwargs), args, kwargs)
 
     async def aio(self, /, *args: Any, **kwargs: Any) -> None:
         await asyncio.to_thread(self.__call__, *args, **kwargs)
 
-    def remote(self, /, *_: Any, **__: Any) -> NoReturn:
-        raise TypeError(
-            "configure() makes a call in each ensemble, so it has no single ref: call it, or await its aio."
-        )
+    def remote(self, /, *args: Any, **kwargs: Any) -> ray.ObjectRef[None]:
+        """Block until all ensembles have answered, since no ref stands for several calls. Return the last call's."""
+        refs: list[ray.ObjectRef[None]] = []
+
+        def call(method: Method[..., None]) -> None:
+            refs.append(method.remote(*args, **kwargs))
+            ray.get(refs[-1])
+
+        self._in_each(call, args, kwargs)
+        return refs[-1]
+
+    def _in_each(self, call: Callable[[Method[..., None]], None], args: Any, kwargs: Any) -> None:
+        used: list[Any] = []
+        sent_arguments(0, (), *resolved(args, kwargs), used)
+        for name in self.family.concoord_info().ensembles:
+            check_ensemble(used, name)
+        self.family.concoord_in_each("configure", lambda part: call(part.configure.options(**self.chosen)))
 
 
 def _for_key(family: ObjectInfo, subscript: str) -> ObjectInfo:

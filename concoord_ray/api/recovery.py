@@ -27,8 +27,8 @@ from typing import Any, NamedTuple
 import msgspec
 import ray
 
-from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, or_default, resume, status
-from concoord_ray.api.handle import Handle, SpreadHandle
+from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, linked, or_default, status
+from concoord_ray.api.handle import Handle
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
@@ -63,7 +63,8 @@ from concoord_ray.errors import (
 )
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import ListObjects, Lookup, Reinstate, decode_outline
+from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Reinstate, Resume, decode_outline
+from concoord_ray.protocol.families import home_of, split_name
 from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved import SavedState
@@ -260,6 +261,8 @@ def restore(
     with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
         client.call(Lookup(to), readonly=True)
         raise ObjectExists(f"An object called {to!r} exists. Delete it, or give another name as to=.")
+    with suppress(NoSuchObject):
+        _check_home(client.call(Lookup(split_name(to)[0]), readonly=True), split_name(to)[1], plan.name)
     source = _own_archive(plan.name, plan.config.archive) if source is None else source
     _flush_if_recent(plan, source, wall_ns)
     saved = read_source(source, plan.name, wall_ns, progress).saved
@@ -269,11 +272,8 @@ def restore(
         saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
     with step(progress, "Adding the object"):
         info = client.call(_reinstatement(saved, name, to, plan))
-        handle = resume(Handle(plan.name, plan.ensemble, info))
-    if isinstance(handle, SpreadHandle):  # The other parts must learn its new id.
-        with suppress(ConfigurationError):  # They may have yet to be restored. Until then the handle raises this.
-            handle.concoord_link()
-    return handle
+        client.call(Resume(info.object_id))
+    return Handle(plan.name, plan.ensemble, linked(info))
 
 
 def _current_run(plan: Plan) -> Run:
@@ -291,7 +291,9 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
         similar = get_close_matches(name, [each.name or "" for each in machine.objects.named()])
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
-    groups = dict.fromkeys(record.group for record in machine.objects.with_keyed(info.object_id))
+    for record in (found := machine.objects.with_keyed(info.object_id))[1:]:
+        _check_home(info, record.info.subscript, plan.name)
+    groups = dict.fromkeys(record.group for record in found)
     members = {object_id for group in groups for object_id in group.objects}
     if case := next((each for each in machine.quarantined if each.object_id in members), None):
         raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
@@ -302,6 +304,12 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
             f"changed. Start a second ensemble with recover('other', source=..., at=...), and copy from there."
         )
     return command
+
+
+def _check_home(family: ObjectInfo, subscript: str, ensemble: str) -> None:
+    """Raise ConfigurationError if a copy would give a key of a family in several ensembles a second object."""
+    if ensemble in family.ensembles and (home := home_of(subscript, family.ensembles)) != ensemble:
+        raise ConfigurationError(f"The key {subscript} of {family.name!r} belongs in {home!r}: restore it there.")
 
 
 def _archive_last_calls(name: str) -> None:

@@ -6,7 +6,6 @@ The pages go by object id. So an object that exists all the time is listed once,
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -42,37 +41,35 @@ def _page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], L
 class KeyIterator(Keys):
     """The result of a family's ``keys()``. If an ensemble cannot be reached, it raises after the keys of the others."""
 
-    def __init__(self, what: str, parts: dict[str, tuple[Callable[[], Client], int]]) -> None:
-        """``parts`` has, by the name of each ensemble, a function that returns its client, and the family's id."""
-        self._parts = deque((name, client, ListObjects(family=family)) for name, (client, family) in parts.items())
-        self._progress = PartsReached(what, tuple(parts))
+    def __init__(self, what: str, families: dict[str, int], client_of: Callable[[str], Client]) -> None:
+        """``families`` has the family's id in each ensemble, by the name that ``client_of`` takes."""
+        self._pages = deque((name, ListObjects(family=family)) for name, family in families.items())
+        self._client_of = client_of
+        self._progress = PartsReached(what, families)
         self._found: deque[tuple[int, str]] = deque()
 
     def __next__(self) -> str | int:
-        while self._parts and not self._found:
-            with self._reading() as (client, command):
-                self._add(client().call(command, readonly=True))
+        while self._pages and not self._found:
+            name, command = self._pages[0]
+            with self._progress.step(name):
+                self._add(self._client_of(name).call(command, readonly=True))
+            self._pages.popleft()
         return self._take(StopIteration)
 
     async def __anext__(self) -> str | int:
-        while self._parts and not self._found:
-            with self._reading() as (client, command):
-                self._add(await client().call_async(command, readonly=True))
+        while self._pages and not self._found:
+            name, command = self._pages[0]
+            with self._progress.step(name):
+                self._add(await self._client_of(name).call_async(command, readonly=True))
+            self._pages.popleft()
         return self._take(StopAsyncIteration)
 
-    @contextlib.contextmanager
-    def _reading(self) -> Iterator[tuple[Callable[[], Client], ListObjects]]:
-        name, client, command = part = self._parts[0]
-        with self._progress.step(name):
-            yield client, command
-        self._parts.remove(part)
-
     def _add(self, result: bytes) -> None:
-        name, client, command = self._parts[0]
+        name, command = self._pages[0]
         found, following = _page(command, result)
         self._found += found
         if following is not None:
-            self._parts.insert(1, (name, client, following))
+            self._pages.insert(1, (name, following))
 
     def _take(self, end: type[Exception]) -> str | int:
         if not self._found:

@@ -1,44 +1,55 @@
-"""Do something for each part of a family that spreads over several ensembles, and say how far that has got."""
+"""Do something for each part of a family that spreads over several ensembles, and say how far that has got.
+
+Two rules keep a key from having two objects. A part serves keys only once the family has its name in all ensembles, and
+a part gives up the name only once no part serves keys. Creation and deletion go through the ensembles in the order of
+their names, so that a race between them is decided in the first.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
-from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
-
-#: The errors of an ensemble that cannot be reached. They are no reason to leave out the others.
-_UNREACHED = (QuorumLost, OutcomeUnknown, ConfigurationError, NoSuchObject)
+from concoord_ray.errors import ConcoordError
 
 
 class PartsReached:
     """The ensembles in which an operation on a whole family has succeeded, and those in which it has failed."""
 
-    def __init__(self, what: str, ensembles: tuple[str, ...]) -> None:
+    def __init__(self, what: str, ensembles: Iterable[str]) -> None:
         self._what = what
         self._ensembles = sorted(ensembles)
-        self._reached: dict[str, None] = {}
-        self._failed: dict[str, Exception] = {}
+        #: For each ensemble that was tried, its error or None.
+        self._errors: dict[str, Exception | None] = {}
 
     @contextlib.contextmanager
     def step(self, ensemble: str) -> Iterator[None]:
-        """Record the outcome of a block for one ensemble. If that cannot be reached, ``check`` raises later."""
+        """Keep a block's error for ``check``. If the user's code fails in the first ensemble, raise that at once."""
         try:
             yield
+            self._errors[ensemble] = None
         except Exception as error:
-            if len(self._ensembles) == 1 or not (self._reached or isinstance(error, _UNREACHED)):
+            if len(self._ensembles) == 1 or not (self._errors or isinstance(error, ConcoordError)):
                 raise
-            self._failed[ensemble] = error
-            if not isinstance(error, _UNREACHED):
-                self.check()
-        else:
-            self._reached[ensemble] = None
+            self._errors[ensemble] = error
 
     def check(self) -> None:
         """Raise if a step has failed: an error of the same class if that is one of ours, else ConcoordError."""
-        for ensemble, error in reversed(self._failed.items()):
-            done = [each for each in self._ensembles if each in self._reached and each not in self._failed]
-            left = [each for each in self._ensembles if each not in done]
-            text = f"{self._what} has reached the ensembles {done}, but not {left}. Repeat it to complete it."
-            kind = type(error) if isinstance(error, ConcoordError) else ConcoordError
-            raise kind(f"{text} In {ensemble!r}: {type(error).__name__}: {error}") from error
+        done = sorted(name for name, error in self._errors.items() if error is None)
+        for ensemble, error in self._errors.items():
+            if error is not None:
+                left = [each for each in self._ensembles if each not in done]
+                text = f"{self._what} has reached the ensembles {done}, but not {left}. Repeat it to complete it."
+                ours = (each for each in type(error).__mro__ if each.__module__ == ConcoordError.__module__)
+                raise next(ours, ConcoordError)(f"{text} In {ensemble!r}: {type(error).__name__}: {error}") from error
+
+
+def in_each(what: str, ensembles: Iterable[str], do: Callable[[str], object], last: str = "") -> None:
+    """Call ``do`` with the name of each ensemble, but with ``last`` only after it has succeeded for all the others."""
+    progress = PartsReached(what, ensembles)
+    for name in sorted(ensembles, key=lambda each: (each == last, each)):
+        if name == last:
+            progress.check()
+        with progress.step(name):
+            do(name)
+    progress.check()

@@ -28,6 +28,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from itertools import product
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -39,7 +40,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import RayDiscovery, find_actor
 from concoord_ray.cluster.records import Plan
-from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import OWN, Command
@@ -62,6 +63,8 @@ logger = logging.getLogger(__name__)
 _GATEWAY_TIMEOUT_S = 60.0
 _POLL_S = 0.002
 _ASK_AGAIN_S = 0.5
+#: How long ``ask_any`` waits for one ensemble before it asks the next: at first, and if none has answered by then.
+_ASK_NEXT_S = (2.0, 10.0)
 _IN_CHILD = (
     "This process was forked, so it cannot ask Ray where the ensemble is now. If that was recovered, or has moved to "
     "another cluster meanwhile, fork a new process from one that has called it since, or start processes by 'spawn'."
@@ -359,7 +362,9 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
     return found
 
 
-def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachment, Any]:
+def ask(
+    name: str, question: Command, *, readonly: bool = True, timeout_s: float | None = None
+) -> tuple[Attachment, Any]:
     """Send a command to the ensemble called ``name``. Return the ``Attachment`` that was used, and the result.
 
     If the ensemble that this process was attached to is gone, the command goes to the ensemble that has the name now.
@@ -367,10 +372,19 @@ def ask(name: str, question: Command, *, readonly: bool = True) -> tuple[Attachm
     while True:
         attachment = attachment_to(name)
         try:
-            return attachment, attachment.client.call(question, readonly=readonly)
+            return attachment, attachment.client.call(question, readonly=readonly, timeout_s=timeout_s)
         except (NoSuchObject, QuorumLost):
             if not attachment.client.is_gone or _stand_ins:
                 raise
+
+
+def ask_any(names: tuple[str, ...], question: Command) -> tuple[Attachment, Any]:
+    """Like ``ask``, for a read that any of several ensembles can answer. Those that are connected are asked first."""
+    connected = {each.plan.name for each in attachments()}
+    for timeout_s, name in product(_ASK_NEXT_S if names[1:] else (), sorted(names, key=lambda n: n not in connected)):
+        with contextlib.suppress(CallTimeout, ConfigurationError, OutcomeUnknown, QuorumLost):
+            return ask(name, question, timeout_s=timeout_s)
+    return ask(names[0], question)
 
 
 def detach(name: str, following: str = "") -> None:

@@ -64,7 +64,7 @@ class Families:
         calls, object_id = self._calls, context.object_id
         objects = calls.state.objects
         family = objects.record(key[0])
-        if family is None or not family.info.is_family:
+        if family is None or not family.info.is_family or family.info.is_closed:
             return refuse(NoSuchObject(f"The family with id {key[0]} was deleted, with the objects of all its keys."))
         if objects.find(name := keyed_name(family.info.name, key[1])) is not None:
             return refuse(ObjectExists(f"An object called {name!r} exists, and is not of that family. Delete it."))

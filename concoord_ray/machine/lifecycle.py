@@ -93,7 +93,7 @@ class Lifecycle:
 
     def link_parts(self, command: LinkParts) -> Answer:
         """Record where the other parts of a family are."""
-        if (record := self._calls.state.objects.record(command.object_id)) is None:
+        if (record := self._calls.state.objects.record(command.object_id)) is None or record.info.is_closed:
             return no_such_id(command.object_id)
         record.info = replace(record.info, parts=command.parts)
         return value(record.info)
@@ -151,10 +151,12 @@ class Lifecycle:
             advice = "Even force=True does not delete the object of a key then: end the holder with kill_session"
         if (is_key or not command.force) and (held := self._if_held(command.object_id, advice, is_key=is_key)):
             return held
-        object_ids = [each.info.object_id for each in self._calls.state.objects.with_keyed(command.object_id)]
-        if not self._delete(object_ids):
-            text = f"The object with id {command.object_id} does not exist, or was deleted already."
-            return refuse(NoSuchObject(text))
+        if not (records := self._calls.state.objects.with_keyed(command.object_id)):
+            return no_such_id(command.object_id)
+        if command.keeps_name:
+            family = records.pop(0)
+            family.info = replace(family.info, is_closed=True)
+        self._delete(object_ids := [] if command.is_trial else [each.info.object_id for each in records])
         self._collect(object_ids)
         return value(None)
 
@@ -252,6 +254,8 @@ class Lifecycle:
         if existing.is_family != command.is_family:
             what = "a family, made by keyed()" if existing.is_family else "one object, not a family"
             return refuse(ObjectExists(f"{command.name!r} exists, and is {what}. Use another name."))
+        if existing.is_closed:
+            return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
         if existing.ensembles != command.ensembles:
             theirs, ours = (list(each.ensembles) or "one ensemble" for each in (existing, command))
             text = (
@@ -325,8 +329,7 @@ class Lifecycle:
                 garbage.update(dict.fromkeys(found))
         self._delete(garbage)
 
-    def _delete(self, object_ids: Collection[int]) -> bool:
-        """Delete objects. Returns whether any of them existed."""
+    def _delete(self, object_ids: Collection[int]) -> None:
         state, deleted = self._calls.state, set()
         waiters = self._waiters_in(set(filter(state.objects.record, object_ids)))
         for object_id in object_ids:
@@ -344,7 +347,6 @@ class Lifecycle:
             state.keys.forget(deleted)
             self._fail_waiters(waiters, "The object was deleted while this call waited in it.")
             self._calls.drop_alarms_of_deleted(len(deleted))
-        return bool(deleted)
 
     def _waiters_in(self, object_ids: Collection[int]) -> list[Waiter]:
         """Return the waiting calls of these objects, and other calls that wait in their queues.

@@ -71,6 +71,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     subscript: str = ""
     ensembles: tuple[str, ...] = ()
     parts: tuple[tuple[str, int], ...] = ()
+    is_closed: bool = False
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -282,7 +283,7 @@ class _Draft:
             self.interfaces.append((info.class_name, info.methods, info.about))
         stored = _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
         stored.family, stored.subscript = info.family, info.subscript
-        stored.ensembles, stored.parts = info.ensembles, info.parts
+        stored.ensembles, stored.parts, stored.is_closed = info.ensembles, info.parts, info.is_closed
         return stored
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
@@ -338,7 +339,7 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
     group = Group({}, {}, codes, stored.installed, data, stored.gap, frozen, stored.until_search, stored.unreached)
     for each in stored.objects:
         class_name, methods, about = interfaces[each.interface]
-        of_family = each.family, each.subscript, each.ensembles, each.parts
+        of_family = each.family, each.subscript, each.ensembles, each.parts, each.is_closed
         info = ObjectInfo(each.id, each.name, class_name, methods, each.given, about, each.version, *of_family)
         if each.code is None:
             group.deleted[each.id] = Deleted.of(info)

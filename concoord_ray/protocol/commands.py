@@ -401,6 +401,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     #: Like ``classes``, but found by the caller's process instead of named by the user. A change in these classes alone
     #: does not count as a new version of the object.
     spares: dict[bytes, bytes] = {}
+    #: Identifies a forced upgrade of a family in several ensembles, so that its repeat skips the parts it has reached.
+    upgrade_id: bytes = b""
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):
@@ -409,6 +411,10 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     object_id: int
     #: Whether to delete it even while somebody holds a grant of it, as release 0.1.0 always did.
     force: bool = True
+    #: Whether only to find out if it would be refused.
+    is_trial: bool = False
+    #: Whether only to delete the objects of a family's keys, and to set ``ObjectInfo.is_closed``.
+    keeps_name: bool = False
 
 
 class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -714,6 +720,8 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     #: The ensemble's id and the family's id for each part. While this is empty, not all parts are known to exist, and
     #: no key may be called: a process with another list may yet take the name in one of these ensembles.
     parts: tuple[tuple[str, int], ...] = ()
+    #: Whether this part is being deleted. It serves no key, but keeps the name until the same is true of all parts.
+    is_closed: bool = False
 
     @property
     def is_family(self) -> bool:

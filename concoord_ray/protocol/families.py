@@ -37,9 +37,9 @@ def key_of(subscript: str) -> str | int:
     return subscript[1:-1] if subscript.startswith("'") else int(subscript)
 
 
-def part_of(subscript: str, count: int) -> int:
-    """Return which of a family's ``count`` ensembles has a key. Stored keys depend on this, so it must never change."""
-    return zlib.crc32(subscript.encode()) % count
+def home_of(subscript: str, ensembles: tuple[str, ...]) -> str:
+    """Return which of a family's ensembles has a key. Stored keys depend on this, so it must never change."""
+    return ensembles[zlib.crc32(subscript.encode()) % len(ensembles)]
 
 
 def keyed_name(family_name: str | None, subscript: str) -> str:

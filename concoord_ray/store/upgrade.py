@@ -49,10 +49,11 @@ _UNLIMITED = 1 << 40
 def is_known(record: Record, command: Upgrade) -> bool:
     """Return whether an object has, or once had, every class version that an upgrade sends.
 
-    The result is always False for a forced upgrade.
+    For a forced upgrade the result is False, unless the object has had one with this ``upgrade_id`` and this class.
     """
     known = {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
-    return not command.force and known.issuperset((command.about.class_id, *command.classes))
+    is_repeat = command.upgrade_id in known - {b""} and command.about.class_id == record.info.about.class_id
+    return (is_repeat or not command.force) and known.issuperset((command.about.class_id, *command.classes))
 
 
 def is_needed(record: Record, command: Upgrade) -> bool:
@@ -118,7 +119,7 @@ def _is_recompiled(record: Record, command: Upgrade) -> bool:
 
 
 def _migrates(record: Record, command: Upgrade) -> bool:
-    return command.force or not (is_known(record, command) or _is_recompiled(record, command))
+    return not is_known(record, command) and (command.force or not _is_recompiled(record, command))
 
 
 def _migrated(
@@ -152,7 +153,8 @@ def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
     before = record.info.about
     is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
     version = record.info.version + (_migrates(record, command) or not is_same)
-    past_classes = [(before.class_id, record.code.stored.full_name), *((class_id, "") for class_id in command.classes)]
+    others = filter(None, (*command.classes, command.upgrade_id))
+    past_classes = [(before.class_id, record.code.stored.full_name), *((each, "") for each in others)]
     record.past_classes = tuple(dict.fromkeys((*record.past_classes, *past_classes)))
     methods, about = code.interface_of(command.methods, command.about)
     record.info = msgspec.structs.replace(

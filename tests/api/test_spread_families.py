@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import pickle
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -13,7 +14,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.client.client import Client
 from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.protocol.commands import Delete
 from concoord_ray.testing import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
@@ -46,8 +49,13 @@ def test_each_process_finds_a_key_in_the_same_ensemble(concoord_local: LocalEnse
         name: [f"all[{key}]" for key in own] for name, own in KEYS.items()
     }
     assert (asyncio.run(listed()), {*same}) == ({*keys}, {family})
-    assert (5 in family, ray.get(family.contains.options(timeout=9).remote(ray.put(4)))) == (True, False)
+    assert (4 not in family, ray.get(family.contains.options(timeout=9).remote(family[5].getvalue.remote()))) == (
+        True,
+        True,
+    )
     assert {family[key].getvalue() for key in range(20, 30)} == {10}
+    ray.get(family.configure.remote(11))
+    assert {family[key].getvalue() for key in range(30, 40)} == {11}
 
 
 @pytest.mark.parametrize("other", ["b", ["b"], ["a", "b"], ["b", "a", "c"], ["d", "c"], ["0", "c"]], ids=str)
@@ -55,7 +63,7 @@ def test_each_process_finds_a_key_in_the_same_ensemble(concoord_local: LocalEnse
 def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> None:
     first, second = (other, [*KEYS]) if is_first else ([*KEYS], other)
     counters(first)
-    for race in (patch("concoord_ray.api.decorator._find_complete", return_value=None), nullcontext()):
+    for race in (patch("concoord_ray.api.decorator.find_complete", return_value=None), nullcontext()):
         with race, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)
     if other == ["0", "c"]:
@@ -73,7 +81,7 @@ def test_the_loss_of_an_ensemble_stops_only_its_keys() -> None:
     with down("b"), down("c"):
         assert counters()[7].increment() == 2
     with down("a"):
-        assert counters()[5].increment() == 1
+        assert counters()[5].increment() == concoord.get("all", ensemble=[*KEYS])[6].increment() == 1  # type: ignore[call-overload]
     concoord.shutdown("c")
     concoord.init("c")
     assert [counters()[key].increment() for key in (0, 7)] == [1, 3]
@@ -92,17 +100,36 @@ def test_an_operation_on_all_parts_says_how_far_it_got_and_a_repeat_completes_it
         family[key].increment()
     for operation in (
         lambda: list(family.keys()),
+        lambda: concoord.resume(family),
         lambda: family.configure(3),
         lambda: concoord.upgrade(family, Doubling, migrate),
+        *[lambda: concoord.upgrade("all", Doubling, migrate, force=True, ensemble="c")] * 2,
     ):
-        with down("b"), pytest.raises(concoord.QuorumLost, match=r"ensembles \['a', 'c'\], but not \['b'\]"):
+        with down("b"), pytest.raises(concoord.QuorumLost, match=r"ensembles \['a'(, 'c')?\], but not \['b'"):
             operation()
         operation()
     assert family.concoord_info().version == 2
-    assert [family[key].double() for key in (0, 7, 5, 1, 9, 6)] == [202] * 3 + [6] * 3
-    with down("b"), pytest.raises(concoord.QuorumLost, match=r"ensembles \['c'\], but not \['a', 'b'\]"):
-        concoord.delete("all", ensemble="a")
-    concoord.delete("all", ensemble="a")
+    assert [family[key].double() for key in (0, 7, 5, 1, 9, 6)] == [602] * 3 + [6] * 3
+
+
+@pytest.mark.parametrize("fails_at", [2, 4, 5, 7, 9])
+def test_a_name_is_free_only_when_no_part_serves_keys(fails_at: int, concoord_local: LocalEnsemble) -> None:
+    def call(client: Client, command: Any, **options: Any) -> Any:
+        if isinstance(command, Delete) and next(deletes) == fails_at:
+            raise concoord.QuorumLost("no leader")
+        return real_call(client, command, **options)
+
+    family, real_call, deletes, serving = counters(), Client.call, itertools.count(1), []
+    with patch.object(Client, "call", call), pytest.raises(concoord.QuorumLost, match="has reached the ensembles"):
+        concoord.delete("all", ensemble="b")
+    concoord_local.restart()
+    for name, keys in KEYS.items():
+        with suppress(concoord.NoSuchObject):
+            serving += [name] * family[keys[0]].increment()
+    assert not serving or all("all" in concoord.list_objects(ensemble=each) for each in KEYS)
+    with nullcontext() if "a" in serving else pytest.raises(concoord.ConfigurationError, match="partly deleted"):
+        counters()
+    concoord.delete("all", ensemble="b")
     assert [concoord.list_objects(ensemble=each) for each in KEYS] == [[]] * 3
 
 
@@ -112,7 +139,7 @@ def test_mistakes_are_refused_and_change_nothing() -> None:
         (concoord.MultiLock([locks[7], locks[5]]).acquire, ValueError, "another ensemble"),
         (lambda: family.configure(locks[7]), ValueError, "another ensemble"),
         (lambda: family.configure("1"), TypeError, "value"),
-        (lambda: family.configure.remote(1), TypeError, "each ensemble"),
+        (lambda: concoord.delete(locks), concoord.ObjectHeld, "changed nothing"),
         (concoord.Lock.options(ensemble=[*KEYS]).remote, concoord.ConfigurationError, "keyed"),
         *(
             (lambda bad=bad: counters(bad), concoord.ConfigurationError, "give|use")
@@ -120,7 +147,7 @@ def test_mistakes_are_refused_and_change_nothing() -> None:
         ),
     ]
     for mistake, kind, text in mistakes:
-        with pytest.raises(kind, match=text):
+        with locks[0], pytest.raises(kind, match=text):
             mistake()
     with concoord.MultiLock([locks[7], locks[9]]):
         assert [family[key].getvalue() for key in (0, 7, 5)] == [0] * 3

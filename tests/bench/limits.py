@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import secrets
 import signal
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, cast
@@ -38,9 +40,9 @@ def _read_proc(pid: int, name: str) -> Iterator[str]:
             yield Path(f"/proc/{each}/{name}").read_text()
 
 
-def _cpu_s(pids: Iterable[int | None]) -> float:
-    """Return the CPU time of processes and their children."""
-    stats = [stat for pid in pids if pid for stat in _read_proc(pid, "stat")]
+def _cpu_s(pids: Iterable[int | None], which: slice = slice(None)) -> float:
+    """Return the CPU time of processes and their children. ``which`` picks among a process and then its children."""
+    stats = [stat for pid in pids if pid for stat in list(_read_proc(pid, "stat"))[which]]
     return sum(int(field) for stat in stats for field in stat.rpartition(")")[2].split()[11:15]) / 100
 
 
@@ -147,6 +149,40 @@ def ensembles() -> None:
         concoord.shutdown(name)
 
 
+def _cpu_by_role_s(statuses: list[concoord.EnsembleStatus]) -> dict[str, float]:
+    """Return the CPU time of one process of each role, added up over the ensembles."""
+    spent_s: dict[str, float] = defaultdict(float, caller=time.process_time())
+    for status in statuses:
+        leader_pid = status.leader and status.leader.pid
+        for replica in status.replicas:
+            own_s, executor_s = _cpu_s([replica.pid], slice(1)), _cpu_s([replica.pid], slice(1, None))
+            role, count = ("leader", 1) if replica.pid == leader_pid else ("follower", len(status.replicas) - 1)
+            spent_s[role] += own_s / count
+            spent_s[f"{role}'s executor"] += executor_s / count
+        spent_s["acceptor"] += _cpu_s(each.pid for each in status.acceptors) / len(status.acceptors)
+    return spent_s
+
+
+def costs() -> None:
+    async def lock(number: int) -> None:
+        await locks[number].acquire.aio()
+        await locks[number].release.aio()
+
+    loads = (("counter", 1, lambda number: counters[number % 1000].increment.aio()), ("lock", 2, lock))
+    for names in (["default"], ["default", "b", "c"]):
+        statuses = [Faults(concoord.init(name)).wait_ready() for name in names]
+        counters = concoord.Counter.options(name=f"counters-{len(names)}", ensemble=names).keyed()
+        locks = concoord.Lock.options(name=f"locks-{len(names)}", ensemble=names).keyed()
+        _concurrently(loads[0][2], range(1000))
+        for (what, calls, call), at_once in itertools.product(loads, (100, 300)):
+            before_s = _cpu_by_role_s(statuses)
+            rate = calls * _concurrently(call, range(20_000 // calls), at_once)
+            cost_us = {role: round((s - before_s[role]) / 20_000 * 1e6) for role, s in _cpu_by_role_s(statuses).items()}
+            print(f"{len(names)} ensembles, {what}, {at_once} in flight: {rate}/s, us of CPU for each {cost_us}")
+    for name in ("b", "c"):
+        concoord.shutdown(name)
+
+
 class _Sessions(LeaderClient):
     """The connections of one client with many sessions, each of which has one waiting call."""
 
@@ -211,7 +247,7 @@ def objects() -> None:
 
 
 def main() -> None:
-    parts = {part.__name__: part for part in (idle, sizes, processes, ensembles, sessions, objects)}
+    parts = {part.__name__: part for part in (idle, sizes, processes, ensembles, costs, sessions, objects)}
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
     for name in sys.argv[1:] or parts:
         concoord.init()

@@ -11,8 +11,10 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.cluster.attachment import attachments
 from concoord_ray.testing import Faults
-from tests.integration.members import kill, leader
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.members import kill, leader, paused
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
@@ -70,3 +72,28 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     assert cells[2].get() == 100
     copy = concoord.restore("cells", to="copy", source=tmp_path / "backup", ensemble=ensemble.name)
     assert [copy[key].get() for key in (0, 1, 9)] == [100, 100, 0]  # type: ignore[index]
+
+
+def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    def counters() -> Any:
+        return concoord.Counter.options(name="all", ensemble=["one", "two"]).keyed()
+
+    @ray.remote(max_calls=1)
+    def in_new_process(family: Any) -> tuple[int, list[str]]:
+        return (family or counters())[0].increment(), [each.plan.name for each in attachments()]
+
+    first, _ = (own_ensemble(name, acceptors=1, replicas=1).status() for name in ("one", "two"))
+    family = counters()
+    assert ray.get(family.configure.remote(0)) is None
+    with paused((*first.replicas, *first.acceptors, *first.registries)):
+        assert ray.get(in_new_process.remote(family)) == (1, ["two"])
+        assert ray.get(in_new_process.remote(None))[0] == 2
+
+    concoord.backup(tmp_path / "backup", "two")
+    for name, to in (("all[0]", None), ("all", "copy")):
+        with pytest.raises(concoord.ConfigurationError, match="belongs in 'two'"):
+            concoord.restore(name, to=to, source=tmp_path / "backup", ensemble="one")
+    concoord.shutdown("two")
+    own_ensemble("two", acceptors=1, replicas=1)
+    concoord.restore("all", source=tmp_path / "backup", ensemble="two")
+    assert concoord.get("all", ensemble="one")[0].getvalue() == 2  # type: ignore[index]
