@@ -35,7 +35,6 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
 from concoord_ray.client.tracker import NO_RESULT
-from concoord_ray.client.watch import WatchMethod
 from concoord_ray.errors import (
     LOST_BY,
     CallTimeout,
@@ -421,6 +420,8 @@ class ObjectManager(ContextManager):
             raise Quarantined(f"{self!r} is quarantined. Resume it, and then get it again with concoord.get(...).")
         if isinstance(how, BlockCalls):
             return ForWith(self, name, how)
+        from concoord_ray.client.watch import WatchMethod  # noqa: PLC0415  # It would slow every first call.
+
         return WaitFor(self) if isinstance(how, WaitLoop) else WatchMethod(self)
 
 

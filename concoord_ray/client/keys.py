@@ -12,7 +12,6 @@ from inspect import Parameter, Signature
 from typing import Any
 
 from concoord_ray.errors import IdempotencyError
-from concoord_ray.pickling.comparing import Unreadable, fingerprints
 from concoord_ray.pickling.digest import TooTangled
 from concoord_ray.pickling.values import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
@@ -40,6 +39,8 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
 
     Raises IdempotencyError if the arguments have no fingerprint.
     """
+    from concoord_ray.pickling.comparing import Unreadable, fingerprints  # noqa: PLC0415  # It would slow a first call.
+
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs
     if signature is not None:

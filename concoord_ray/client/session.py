@@ -585,6 +585,8 @@ class ClientSession:
 
     def __init__(self, requests: RequestSender, config: Config, *, nonce: int, description: str, now_s: float) -> None:
         self.id: int | None = None
+        #: The request for the session, until it is open.
+        self.opening: Request | None = None
         self._requests = requests
         self._nonce = nonce
         self._description = description
@@ -610,11 +612,12 @@ class ClientSession:
         """
         opening = OpenSession(int(self.lease_s * 1e9), self._description)
         self._kept_at_s = now_s
-        self._requests.submit(Request(Entry(0, self._nonce, (), encode_message(opening))), now_s)
+        self.opening = Request(Entry(0, self._nonce, (), encode_message(opening)))
+        self._requests.submit(self.opening, now_s)
 
     def opened(self, session_id: int) -> None:
         """Record the number of the session, which the log has opened."""
-        self.id = session_id
+        self.id, self.opening = session_id, None
 
     def is_opening(self, ending: Ending) -> bool:
         """Return whether this is the reply to ``open``."""

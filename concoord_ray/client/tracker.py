@@ -655,6 +655,14 @@ class CallTracker(LeaderClient):
             call.ending = NO_RESULT  # Nobody waits for it.
             self.begin(call)
 
+    @override
+    def connected(self, member: Member) -> None:
+        """Ask a replica for the session at once, which saves a round trip if it leads. A follower only says no."""
+        super().connected(member)
+        opening = None if self._session is None else self._session.opening
+        if opening is not None and member.role is Role.REPLICA and self.requests.leader is None:
+            self.participant.send(member, opening)
+
     def _lease_s(self) -> float:
         return max([self._config.session_ttl_s - self._config.heartbeat_interval_s, *self.leases])
 

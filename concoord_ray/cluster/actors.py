@@ -403,7 +403,7 @@ class RoleActor:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        from concoord_ray.cluster.monitoring import Exporter  # noqa: PLC0415
+        from concoord_ray.cluster.monitoring import Exporter, report_start  # noqa: PLC0415
 
         try:
             role = _class_of(boot.role)(boot, process, self._discovery)
@@ -418,6 +418,8 @@ class RoleActor:
             return False
         self._role = role
         self._has_started.set()
+        if boot.role in (Role.REPLICA, Role.REGISTRY):
+            self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.participant.own_report()))
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
             exporter = Exporter(boot.name, f"{boot.role}-{position_of(boot.index)}")
             self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))

@@ -82,21 +82,19 @@ class Attachment:
     #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
     stopped_here = ""
 
-    def __init__(
-        self, plan: Plan, worker_id: bytes, inherited: Directory | None = None, inherited_node_id: str = ""
-    ) -> None:
-        """Connect to the ensemble. In a forked child, ``inherited`` has the members' addresses that the parent knew."""
+    def __init__(self, plan: Plan, worker_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
+        """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
         self.plan = plan
         #: Returns whether the connection to Ray on which this attachment was made is still open.
         self._is_connected = connection_check()
         boot = plan.boot(Role.CLIENT, 0)
-        self._is_inherited = inherited is not None
+        self._is_inherited = bool(inherited_node_id)
         name_callers()
-        discovery = _OwnDiscovery(boot, worker_id) if inherited is None else None
+        discovery = None if self._is_inherited else _OwnDiscovery(boot, worker_id, known)
         # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
         description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
         description += cluster_label(plan) if plan.config.archive else ""
-        node_id = _node_id() if inherited is None else inherited_node_id
+        node_id = inherited_node_id or _node_id()
         self.node_id = node_id
         self.client = Client(
             boot,
@@ -107,16 +105,16 @@ class Attachment:
             start_gateway=None if self._is_inherited else self._start_gateway,
             is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(worker_id),
         )
-        if inherited is not None:
+        if self._is_inherited:
             self.client.tracker.advice = _IN_CHILD
-            self.client.learn(inherited)
+        self.client.learn(known)
         self.client.start()
         #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
         #: Later refs of these methods come from the gateway.
         self.needs_gateway: set[str] = set()
         #: The gateway that this process last used, and its actor handle.
         self._gateway: tuple[Member | None, Any] = None, None
-        if inherited is None and not is_worker():  # A worker may be idle again before a gateway has started.
+        if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.
             self._start_gateway()
 
     def is_usable(self) -> bool:
@@ -197,12 +195,17 @@ class Attachment:
 class _OwnDiscovery(RayDiscovery):
     """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
 
-    def __init__(self, boot: Boot, worker_id: bytes) -> None:
+    def __init__(self, boot: Boot, worker_id: bytes, known: Directory) -> None:
+        """The first answer is from ``known``, without a request. If those registries are silent, Ray is asked next."""
         super().__init__(boot)
         self._worker_id = worker_id
+        self._known = known.registries()
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
+        if self._known:
+            known, self._known, self._run_id = self._known, {}, self._plan.run_id
+            return known
         return await super().registries() if ray_worker_id() == self._worker_id else {}
 
 
@@ -284,10 +287,11 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
         is_usable = known is not None and known.is_usable()
         if known is not None and is_usable and _is_meant(known, ensemble, clients_id):
             return known
-        plan, directory, node_id = _inherited.get(name, (None, None, ""))
+        plan, directory, node_id = _inherited.get(name, (None, Directory(()), ""))
         if plan is None:
             record = records.find_record(name)
-            plan = None if record.is_ending else record.plan
+            if record.run is not None and not record.is_ending:
+                plan, directory = record.run.plan, record.run.directory
         if plan is None:
             return None
         if known is not None and is_usable and plan.clients_id == known.plan.clients_id:

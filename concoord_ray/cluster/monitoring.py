@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from concoord_ray.cluster import records
 from concoord_ray.cluster.records import LoggedEvent, Plan, Starved
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.roles.metrics import Meter, Metric, event_logger
 from concoord_ray.roles.precedence import CpuWaits
 
@@ -110,6 +110,15 @@ class EventRecorder(logging.Handler):
                 self._unsaved.extend(events)
                 self._has_events.set()
             time.sleep(_INTERVAL_S)
+
+
+async def report_start(boot: Boot, report: MemberReport) -> None:
+    """Put this member's address into the run's record, which saves each new client the way through a registry."""
+    hint = MemberReport(report.member, report.address, report.node_id, report.pid)
+    try:
+        await asyncio.to_thread(records.set_started, Plan.of(boot), hint)
+    except Exception as error:  # Ray raises various errors while its GCS is away.
+        logger.info("cannot record this member's address (%s); new clients get it from a registry", error)
 
 
 async def report_starvation(boot: Boot, node_id: str) -> None:

@@ -39,10 +39,10 @@ from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION, OtherVersion
-from concoord_ray.paxos.messages import Role, View
+from concoord_ray.paxos.messages import Role, View, position_of
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.directory import Boot, Directory, MemberReport
 
 if TYPE_CHECKING:
     from concoord_ray.archive.standing import Place
@@ -207,6 +207,15 @@ class Run(msgspec.Struct, frozen=True):
     waits_for: str = ""
     hindrance: str = ""
     protocol: int = PROTOCOL_VERSION
+    #: The replicas and registries, as each has reported itself at its last start. These are only hints.
+    started: tuple[MemberReport, ...] = ()
+
+    @property
+    def directory(self) -> Directory:
+        """The addresses at which a new client can try the members at once, before a registry has named them."""
+        is_serving = self.phase is Phase.RUNNING and not self.is_guest
+        members = (self.layout or Layout.first(self.plan.config)).members(self.plan.config) if is_serving else []
+        return Directory(tuple(each for each in self.started if (each.member.role, each.member.index) in members))
 
     @property
     def place(self) -> Place | None:
@@ -562,6 +571,18 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
     def changed(run: Run) -> Run:
         others = tuple(each for each in run.starved if each[:2] != (role, index))
         return msgspec.structs.replace(run, starved=others if starved is None else (*others, (role, index, starved)))
+
+    _update(plan, changed)
+
+
+def set_started(plan: Plan, report: MemberReport) -> None:
+    """Record a member's address in place of that of its predecessor, which had the same role and position."""
+
+    def place_of(each: MemberReport) -> tuple[Role, int]:
+        return each.member.role, position_of(each.member.index)
+
+    def changed(run: Run) -> Run:
+        return replace(run, started=(*(each for each in run.started if place_of(each) != place_of(report)), report))
 
     _update(plan, changed)
 

@@ -29,9 +29,8 @@ class BlockingConnection:
     ) -> None:
         """Connect and run the handshake. ``timeout_s`` from now is the deadline for this and every later ``receive``.
 
-        Raises OSError if the peer cannot be reached in time, and the handshake's ConcoordError if that fails. Frames
-        that arrive in the same read as the end of the handshake are dropped: the caller must not depend on what the
-        peer sends first. ``tls`` is the client context of ``handshake.from_environment()``.
+        Raises OSError if the peer cannot be reached in time, and the handshake's ConcoordError if that fails.
+        ``tls`` is the client context of ``handshake.from_environment()``.
         """
         self._until_s = time.monotonic() + timeout_s
         self._parser = FrameParser(max_frame_bytes)

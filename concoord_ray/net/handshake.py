@@ -1,12 +1,14 @@
 """Identities, addresses, TLS and the mutual handshake, by which the two ends of a connection prove who they are.
 
 Both sides prove that they know the ensemble's secret, which is never sent. Like h11, this module does no I/O: each side
-of a connection has one object, which takes payloads and returns a ``Step``. There are four messages::
+of a connection has one object, which takes payloads and returns a ``Step``. There are three messages::
 
     connector -> listener   Hello(identity, nonce)
     listener -> connector   Challenge(identity, nonce, proof)
     connector -> listener   Proof(proof)
-    listener -> connector   Welcome()
+
+The connector sends its first frames right after its proof, as in TLS 1.3. It has verified the listener by then, and the
+listener reads no frame before it has verified the proof.
 
 A proof is HMAC-SHA256 under the secret of (label, protocol version, connector's identity, listener's identity,
 connector's nonce, listener's nonce, channel binding). The label differs by direction, so a proof cannot be reflected. A
@@ -247,10 +249,6 @@ class Proof(_HandshakeMessage, frozen=True, tag="concoord.proof"):
     proof: Digest
 
 
-class Welcome(_HandshakeMessage, frozen=True, tag="concoord.welcome"):
-    """Listener to connector: the connection is open."""
-
-
 class Refused(_HandshakeMessage, frozen=True, tag="concoord.refused"):
     """Sent by either side: the handshake is refused, and the connection closes. It carries the sender's versions."""
 
@@ -291,7 +289,7 @@ class _Transcript(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Union[Hello, Challenge, Proof, Welcome, Refused]).decode
+_decode = msgspec.msgpack.Decoder(Union[Hello, Challenge, Proof, Refused]).decode
 
 
 class ConnectorHandshake:
@@ -308,27 +306,19 @@ class ConnectorHandshake:
         self._secret = checked_secret(secret)
         self._expected = expected
         self._nonce = secrets.token_bytes(_NONCE_BYTES)
-        self._awaits: type[Challenge] | type[Welcome] | None = Challenge
-        self._peer: PeerIdentity | None = None
+        self._awaits: type[Challenge] | None = Challenge
 
     def start(self) -> bytes:
         """Return the Hello."""
         return _encode(Hello(self._identity, self._nonce))
 
     def receive(self, payload: bytes) -> Step:
-        """Handle a payload from the listener, which must send a ``Challenge`` and then a ``Welcome``."""
-        step, self._awaits = self._step(payload, self._awaits), None
-        if step.error is None and step.peer is None:
-            self._awaits = Welcome
-        return step
-
-    def _step(self, payload: bytes, awaited: type[Challenge] | type[Welcome] | None) -> Step:
-        message = _read(payload, awaited)
+        """Handle a payload from the listener, which must send a ``Challenge``."""
+        message, self._awaits = _read(payload, self._awaits), None
         if isinstance(message, Step):
             return message
-        if isinstance(message, Challenge):
-            return self._answer(message)
-        return Step(peer=self._peer)
+        assert isinstance(message, Challenge)
+        return self._answer(message)
 
     def _answer(self, challenge: Challenge) -> Step:
         listener = challenge.identity
@@ -341,8 +331,7 @@ class ConnectorHandshake:
             return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
         if self._expected is not None and listener.member != self._expected:
             return Step(error=WrongMember(self._expected, listener.member), refusal=RefusalReason.OTHER_MEMBER)
-        self._peer = listener
-        return Step(reply=_encode(Proof(_proof(self._secret, _CONNECTOR_LABEL, transcript))))
+        return Step(reply=_encode(Proof(_proof(self._secret, _CONNECTOR_LABEL, transcript))), peer=listener)
 
 
 class ListenerHandshake:
@@ -392,7 +381,7 @@ class ListenerHandshake:
         expected_proof = _proof(self._secret, _CONNECTOR_LABEL, transcript)
         if not hmac.compare_digest(expected_proof, proof.proof):
             return _refuse(RefusalReason.UNAUTHORIZED, self._identity, connector.protocol, connector.python)
-        return Step(reply=_encode(Welcome()), peer=connector)
+        return Step(peer=connector)
 
 
 def checked_secret(secret: bytes) -> bytes:
@@ -419,8 +408,8 @@ def _mismatch(own: PeerIdentity, peer: PeerIdentity) -> RefusalReason | None:
 
 
 def _read(
-    payload: bytes, awaited: type[Hello] | type[Challenge] | type[Proof] | type[Welcome] | None
-) -> Hello | Challenge | Proof | Welcome | Step:
+    payload: bytes, awaited: type[Hello] | type[Challenge] | type[Proof] | None
+) -> Hello | Challenge | Proof | Step:
     """Decode a message of the ``awaited`` type. For any other payload, return a ``Step`` with the error."""
     if awaited is None:
         return _malformed("a payload after the end of the handshake")

@@ -2,7 +2,7 @@
 
 Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some five minutes, and
 means little while the machine does anything else. Each target is what holds on two cores, with a margin for the noise
-between runs. So "missed" means a regression.
+between runs. So "missed" means a regression. With ``--network`` it runs ``network.py`` instead.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ import ray
 import ray.util.queue
 
 import concoord_ray as concoord
+from tests.bench import network
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
 from tests.bench.refs import remote_calls
 from tests.bench.rest import at_rest
+from tests.deploy.hosts import run_isolated
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
 _PROCESSES = 8
@@ -334,7 +336,13 @@ def main() -> None:
     parser.add_argument("--into", type=Path, default=Path(), help="the directory for bench.json and bench.svg")
     parser.add_argument("--quick", action="store_true", help="only calls next to bare actors, in three rounds")
     parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
+    parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     options = parser.parse_args()
+    if options.network:
+        os.environ.update({network.ROUND_TRIP_MS: str(options.network), network.ROUNDS: str(options.rounds)})
+        with tempfile.TemporaryDirectory(prefix="bench-") as directory:
+            run_isolated(network.measure, Path(directory))
+        return
     rounds = 3 if options.quick else options.rounds
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
     if options.refs:

@@ -1,4 +1,4 @@
-"""Three-node clusters of etcd and ZooKeeper on the loopback interface, for comparison.
+"""Three-node clusters of etcd and ZooKeeper for comparison, by default on the loopback interface.
 
 They need the Debian packages ``etcd-server`` and ``zookeeper``, and this package's extra ``bench``.
 """
@@ -12,9 +12,11 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+
+from tests.deploy.hosts import Host
 
 _NODES = 3
 _START_S = 60.0
@@ -49,14 +51,15 @@ class Other:
 class Etcd(Other):
     """etcd, by aetcd and its own recipe for locks, connected to the member that leads."""
 
-    def __init__(self, directory: Path, *, is_durable: bool) -> None:
+    def __init__(self, directory: Path, *, is_durable: bool, hosts: Sequence[Host] = ()) -> None:
         super().__init__("etcd")
-        ports = _free_ports(2 * _NODES)
-        peers = [f"http://127.0.0.1:{port}" for port in ports[:_NODES]]
-        clients = [f"http://127.0.0.1:{port}" for port in ports[_NODES:]]
+        ports, ips = _free_ports(2 * _NODES), [host.address for host in hosts] or ["127.0.0.1"] * _NODES
+        peers = [f"http://{ip}:{port}" for ip, port in zip(ips, ports[:_NODES], strict=True)]
+        clients = [f"http://{ip}:{port}" for ip, port in zip(ips, ports[_NODES:], strict=True)]
         cluster = ",".join(f"n{index}={peer}" for index, peer in enumerate(peers))
         for index in range(_NODES):
-            command = ["etcd", "--name", f"n{index}", "--data-dir", str(directory / f"etcd{index}")]
+            command = ["nsenter", "--target", str(hosts[index].pid), "--net"] if hosts else []
+            command += ["etcd", "--name", f"n{index}", "--data-dir", str(directory / f"etcd{index}")]
             command += ["--listen-peer-urls", peers[index], "--initial-advertise-peer-urls", peers[index]]
             command += ["--listen-client-urls", clients[index], "--advertise-client-urls", clients[index]]
             command += ["--initial-cluster", cluster, "--log-level", "error"]
@@ -66,9 +69,9 @@ class Etcd(Other):
         self._loop = asyncio.new_event_loop()
 
         async def connect() -> Any:
-            async with aetcd.Client("127.0.0.1", ports[_NODES]) as first:
-                leader = (await first.status()).leader
-            client = aetcd.Client("127.0.0.1", ports[_NODES + peers.index(leader.peer_urls[0])])
+            async with aetcd.Client(ips[0], ports[_NODES]) as first:
+                leader = peers.index((await first.status()).leader.peer_urls[0])
+            client = aetcd.Client(ips[leader], ports[_NODES + leader])
             await client.put(b"value", b"0")
             return client
 
@@ -154,10 +157,15 @@ class ZooKeeper(Other):
         super().close()
 
 
+def has_etcd() -> bool:
+    """Return whether etcd and its client are installed."""
+    return bool(shutil.which("etcd") and importlib.util.find_spec("aetcd"))
+
+
 def others(directory: Path, *, is_durable: bool) -> list[Other]:
     """Start the other systems that are installed, with their data in a directory."""
     started: list[Other] = []
-    if shutil.which("etcd") and importlib.util.find_spec("aetcd"):
+    if has_etcd():
         started.append(Etcd(directory, is_durable=is_durable))
     if _ZOOKEEPER.exists() and shutil.which("java") and importlib.util.find_spec("kazoo"):
         started.append(ZooKeeper(directory, is_durable=is_durable))

@@ -23,7 +23,7 @@ _FIRST_CALL_TARGET = 7.0
 _CONTENDED_TARGET = 1.1
 
 
-def _bare_actor() -> Any:
+def bare_actor(**options: Any) -> Any:
     class Bare:  # Pickled by value, like ``Fresh``, so that using it imports nothing.
         def __init__(self) -> None:
             self.permits = asyncio.Semaphore(1)
@@ -37,16 +37,16 @@ def _bare_actor() -> Any:
         async def increment(self) -> int:
             return 1
 
-    actor: Any = ray.remote(num_cpus=0)(Bare)
+    actor: Any = ray.remote(num_cpus=0, **options)(Bare)
     return actor.remote()
 
 
-def _by_refs(semaphore: Any) -> None:
+def by_refs(semaphore: Any) -> None:
     ray.get(semaphore.acquire.remote())
     ray.get(semaphore.release.remote())
 
 
-def _directly(semaphore: Any) -> None:
+def directly(semaphore: Any) -> None:
     semaphore.acquire()
     semaphore.release()
 
@@ -54,7 +54,7 @@ def _directly(semaphore: Any) -> None:
 def _alone(where: str, bare: Any, semaphore: Any, counter: Any, rounds: int) -> list[Row]:
     found = []
     for what, use, ours in (
-        ("acquire and release", _by_refs, semaphore),
+        ("acquire and release", by_refs, semaphore),
         ("increment", lambda each: ray.get(each.increment.remote()), counter),
     ):
         name, base = f"{what}, .remote() in {where}", f"bare {what} in {where}"
@@ -71,7 +71,7 @@ class _Contender:
 
 def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
     actor: Any = ray.remote(num_cpus=0)(_Contender)
-    contenders, task = [actor.remote() for _ in range(_CONTENDERS)], ray.remote(_by_refs)
+    contenders, task = [actor.remote() for _ in range(_CONTENDERS)], ray.remote(by_refs)
 
     def contend(use: Callable[[Any], None], permits: Any) -> None:
         ray.get([each.repeat.remote(use, permits) for each in contenders])
@@ -79,20 +79,20 @@ def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
     def run_tasks(permits: Any) -> None:
         ray.get([task.remote(permits) for _ in range(_TASKS)])
 
-    base, by_refs, directly = (f"six actors contend, {how}" for how in ("bare", ".remote()", "directly"))
+    base, in_refs, direct = (f"six actors contend, {how}" for how in ("bare", ".remote()", "directly"))
     ways = {
-        base: partial(contend, _by_refs, bare),
-        by_refs: partial(contend, _by_refs, semaphore),
-        directly: partial(contend, _directly, semaphore),
+        base: partial(contend, by_refs, bare),
+        in_refs: partial(contend, by_refs, semaphore),
+        direct: partial(contend, directly, semaphore),
     }
-    targets = {by_refs: _CONTENDED_TARGET, directly: 0.6}
+    targets = {in_refs: _CONTENDED_TARGET, direct: 0.6}
     found = rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=1), base, targets)
-    base, by_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
-    ways = {base: partial(run_tasks, bare), by_refs: partial(run_tasks, semaphore)}
-    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {by_refs: 1.1})
+    base, in_refs = (f"{_TASKS} short tasks, {how}" for how in ("bare", ".remote()"))
+    ways = {base: partial(run_tasks, bare), in_refs: partial(run_tasks, semaphore)}
+    return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {in_refs: 1.1})
 
 
-def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
+def first_call_s(handle: Any, **options: Any) -> float:
     """Measure from the handle's way to a new actor, where it imports the package, to the first result."""
 
     class Fresh:
@@ -100,23 +100,28 @@ def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
             if handle is not None:
                 ray.get(handle.increment.remote())
 
-    actor: Any = ray.remote(num_cpus=0)(Fresh)
+    actor: Any = ray.remote(num_cpus=0, **options)(Fresh)
+    fresh = actor.remote()
+    ray.get(fresh.call.remote(None))
+    began_s = time.perf_counter()
+    ray.get(fresh.call.remote(handle))
+    took_s = time.perf_counter() - began_s
+    ray.kill(fresh)
+    return took_s
+
+
+def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
     base, ours = "bare first call of a process", "first call of a process"
     samples = {base: Samples(), ours: Samples()}
     for _ in range(rounds):
         for name, handle in ((base, bare), (ours, counter)):
-            fresh = actor.remote()
-            ray.get(fresh.call.remote(None))
-            began_s = time.perf_counter()
-            ray.get(fresh.call.remote(handle))
-            samples[name].rounds.append([time.perf_counter() - began_s])
-            ray.kill(fresh)
+            samples[name].rounds.append([first_call_s(handle)])
     return rows(samples, base, {ours: _FIRST_CALL_TARGET})
 
 
 def remote_calls(ensemble: str, rounds: int) -> list[Row]:
     """Measure ``.remote()`` in a driver, in tasks and in actors."""
-    bare = _bare_actor()
+    bare = bare_actor()
     semaphore = concoord.Semaphore.options(name="permits", ensemble=ensemble).remote(1)
     counter = concoord.Counter.options(name="hits", ensemble=ensemble).remote()
     return [

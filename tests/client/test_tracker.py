@@ -360,6 +360,18 @@ def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
     assert sent == []
 
 
+def test_a_session_is_requested_before_the_replica_has_said_that_it_leads(sent: Sent) -> None:
+    tracker, call = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test"), PendingCall(acquire("1"))
+    tracker.begin(call)
+    tracker.connected(LEADER)
+    tracker.receive(LEADER, [Leading()])
+    (_, early), (_, again) = sent
+    assert isinstance(early, Request)
+    assert early == again
+    tracker.receive(LEADER, [Reply(0, early.entry.seq, Outcome.PLAIN, encode_plain(SESSION))] * 2)
+    assert [getattr(message, "entry", None) for _, message in sent[2:]] == [call.entry]
+
+
 def test_a_refused_session_fails_pending_calls_and_is_opened_again(sent: Sent) -> None:
     tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
     tracker.connected(LEADER)

@@ -83,9 +83,9 @@ class Host:
         script = f"exec >> {self.log}; {setup}; hostname {name}; mkdir {OWN / name}; mount --bind {OWN / name} {OWN}"
         self._process = subprocess.Popen([*_UNSHARE, "sh", "-ec", f"{script}; touch {OWN}/up; sleep infinity & wait"])
         until((OWN / name / "up").exists)
-        self._pid = int(Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text())
-        self._enter = ("nsenter", "--target", str(self._pid), *_NAMESPACES)
-        Host(1).run(f"ip link add {name} type veth peer name eth0 netns {self._pid}; ip link set {name} master lan up")
+        self.pid = int(Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text())
+        self._enter = ("nsenter", "--target", str(self.pid), *_NAMESPACES)
+        Host(1).run(f"ip link add {name} type veth peer name eth0 netns {self.pid}; ip link set {name} master lan up")
         self.run(f"ip link set lo up; ip link set eth0 up; ip addr add {self.address}/24 dev eth0")
         self.run("ip route add default dev eth0")
 
@@ -137,5 +137,5 @@ class Host:
 
     def off(self) -> None:
         """End all its processes at once."""
-        os.kill(self._pid, signal.SIGKILL)
+        os.kill(self.pid, signal.SIGKILL)
         self._process.wait(PATIENCE_S)

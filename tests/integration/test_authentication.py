@@ -20,6 +20,7 @@ from concoord_ray.net.connection import Connection
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
+from tests.integration.members import await_all_alive
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
 from tests.support.ray_private import session_directory, worker_logs
@@ -40,8 +41,8 @@ class Bomb:
 def members() -> list[MemberStatus]:
     """Return a member of each role."""
     Tally.remote().increment.remote()
-    found = until(lambda: concoord.status().gateways and concoord.status())
-    assert not isinstance(found, tuple)
+    until(lambda: concoord.status().gateways)
+    found = await_all_alive("default")
     return [found.replicas[0], found.acceptors[0], found.registries[0], found.gateways[0]]
 
 

@@ -13,7 +13,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.cluster import records
 from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, kill_with_data, paused
@@ -171,26 +173,21 @@ def test_a_timeout_out_of_range_is_refused(timeout: Any, ensemble: concoord.Ense
         Tally.remote().increment.options(timeout=timeout)
 
 
-#: Looks for an object, and prints the error.
-LOOKS = """
-try:
-    concoord.get("hits", ensemble=name)
-except concoord.ConcoordError as error:
-    print(type(error).__name__, error)
-"""
-
-
-def test_a_process_that_reaches_no_registry_fails_with_quorum_lost(
+def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:
-    """The ensemble itself works, so the error must not advise a recovery."""
-    name = own_ensemble("unheard", acceptors=1, replicas=1, quorum_timeout_s=3.0).name
-    Tally.options(name="hits", ensemble=name).remote().increment()
-    with paused(await_all_alive(name).registries):
-        looking = drivers.start(LOOKS, name=name)
-        (said,) = [line for line in looking.finish() if "(raylet)" not in line]
-    assert said.startswith("QuorumLost")
-    assert "no registry" in said
-    assert "registry 0" in said
-    assert "recover()" not in said
-    assert "Task was destroyed" not in looking.stderr()
+    ensemble = own_ensemble("unheard", acceptors=3, replicas=3)
+    Tally.options(name="hits", ensemble=ensemble.name).remote().increment()
+    Faults(ensemble).kill_leader()
+    status = await_all_alive(ensemble.name)
+    addresses = {each.address for each in (*status.replicas, *status.registries)}
+
+    def is_recorded() -> bool:
+        run = records.find_record(ensemble.name).run
+        return run is not None and {each.address for each in run.directory.members} == addresses
+
+    until(is_recorded)
+    with paused(status.registries):
+        calling = drivers.start("print('got', concoord.get('hits', ensemble=name).increment())", name=ensemble.name)
+        assert "got 2" in "".join(calling.finish())
+    assert "Task was destroyed" not in calling.stderr()

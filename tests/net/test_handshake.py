@@ -43,19 +43,14 @@ def exchange(connector: ConnectorHandshake, listener: ListenerHandshake) -> tupl
     at_listener = listener.receive(connector.start())
     assert at_listener.reply is not None
     at_connector = connector.receive(at_listener.reply)
-    while at_connector.reply is not None:
-        at_listener = listener.receive(at_connector.reply)
-        if at_listener.reply is None or at_connector.error is not None:
-            break
-        at_connector = connector.receive(at_listener.reply)
-    return at_connector, at_listener
+    return at_connector, at_listener if at_connector.reply is None else listener.receive(at_connector.reply)
 
 
 def test_both_sides_learn_the_identity_of_the_other() -> None:
     at_connector, at_listener = exchange(
         ConnectorHandshake(CLIENT, SECRET, REPLICA.member), ListenerHandshake(REPLICA, SECRET)
     )
-    assert at_connector == Step(peer=REPLICA)
+    assert at_connector.peer == REPLICA
     assert at_listener.peer == CLIENT
 
 
@@ -64,9 +59,8 @@ def test_the_secret_is_never_on_the_wire() -> None:
     hello = connector.start()
     challenge = reply(listener.receive(hello))
     proof = reply(connector.receive(challenge))
-    welcome = listener.receive(proof).reply
-    assert welcome is not None
-    assert SECRET not in hello + challenge + proof + welcome
+    assert listener.receive(proof) == Step(peer=CLIENT)
+    assert SECRET not in hello + challenge + proof
 
 
 def test_nonces_are_never_reused() -> None:
@@ -193,18 +187,18 @@ def test_another_incarnation_than_expected_is_reported_and_gets_no_proof() -> No
 
 def test_a_message_out_of_turn_ends_the_handshake() -> None:
     connector, listener = ConnectorHandshake(CLIENT, SECRET), ListenerHandshake(REPLICA, SECRET)
-    welcome = msgspec.msgpack.encode(handshake.Welcome())
+    proof = msgspec.msgpack.encode(handshake.Proof(b"p" * 32))
     for side in (connector, listener):
-        step = side.receive(welcome)
+        step = side.receive(proof)
         assert isinstance(step.error, ProtocolViolation)
-        assert "Welcome where" in str(step.error)
+        assert "Proof where" in str(step.error)
 
 
-@pytest.mark.parametrize("then", ["welcome", "hello"])
+@pytest.mark.parametrize("then", ["proof", "hello"])
 def test_messages_after_the_end_of_the_handshake_are_refused(then: str) -> None:
     connector, listener = ConnectorHandshake(CLIENT, SECRET), ListenerHandshake(REPLICA, SECRET)
     exchange(connector, listener)
-    late = msgspec.msgpack.encode(handshake.Welcome()) if then == "welcome" else connector.start()
+    late = msgspec.msgpack.encode(handshake.Proof(b"p" * 32)) if then == "proof" else connector.start()
     for side in (connector, listener):
         step = side.receive(late)
         assert isinstance(step.error, ProtocolViolation)

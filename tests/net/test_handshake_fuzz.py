@@ -14,7 +14,7 @@ from concoord_ray.errors import ConfigurationError, ProtocolViolation, Unauthori
 from concoord_ray.net.handshake import Challenge, ConnectorHandshake, ListenerHandshake, Step
 from tests.net.ends import CLIENT, REPLICA, SECRET
 
-TAGS = ["concoord.hello", "concoord.challenge", "concoord.proof", "concoord.welcome", "concoord.refused"]
+TAGS = ["concoord.hello", "concoord.challenge", "concoord.proof", "concoord.refused"]
 
 values: st.SearchStrategy[Any] = st.recursive(
     st.none() | st.booleans() | st.integers(-(1 << 63), (1 << 64) - 1) | st.floats() | st.text() | st.binary(),
@@ -35,16 +35,9 @@ class Bomb:
 
 def sides() -> list[ConnectorHandshake | ListenerHandshake]:
     """Return a handshake in each state in which it waits for a message."""
-    waiting_for_welcome, waiting_for_proof = ConnectorHandshake(CLIENT, SECRET), ListenerHandshake(REPLICA, SECRET)
-    challenge = waiting_for_proof.receive(waiting_for_welcome.start()).reply
-    assert challenge is not None
-    waiting_for_welcome.receive(challenge)
-    return [
-        ConnectorHandshake(CLIENT, SECRET),
-        ListenerHandshake(REPLICA, SECRET),
-        waiting_for_welcome,
-        waiting_for_proof,
-    ]
+    waiting_for_proof = ListenerHandshake(REPLICA, SECRET)
+    assert waiting_for_proof.receive(ConnectorHandshake(CLIENT, SECRET).start()).error is None
+    return [ConnectorHandshake(CLIENT, SECRET), ListenerHandshake(REPLICA, SECRET), waiting_for_proof]
 
 
 def ends_with_a_documented_error(step: Step) -> bool:
@@ -59,7 +52,7 @@ def test_garbage_is_a_protocol_violation(payload: bytes) -> None:
 
 @given(shaped)
 def test_messages_of_the_right_shape_end_with_a_documented_error(payload: bytes) -> None:
-    for side in sides()[:2] + sides()[3:]:  # one that waits for Welcome has proved its peer: any Welcome is right
+    for side in sides():
         assert ends_with_a_documented_error(side.receive(payload))
 
 
@@ -92,7 +85,7 @@ def test_a_truncated_challenge_is_a_protocol_violation(length: int) -> None:
     "payload",
     [
         pytest.param(b"\x91" * 4000, id="deep nesting"),
-        pytest.param(msgspec.msgpack.encode(["concoord.welcome"])[:-1] + b"\xff", id="broken utf-8"),
+        pytest.param(msgspec.msgpack.encode(["concoord.proof"])[:-1] + b"\xff", id="broken utf-8"),
         pytest.param(b"\x93\xae" + b"concoord.hello" + b"\x91" * 4000, id="deep nesting in a field"),
         pytest.param(b"\x93\xae" + b"concoord.hello" + b"\x81\xa1x" + b"\x91" * 4000, id="nesting in an unknown field"),
         pytest.param(b"\xdd\xff\xff\xff\xff", id="huge length of an array"),

@@ -91,7 +91,6 @@ def test_a_handshake_may_arrive_byte_by_byte(new_loop: Loop) -> None:
             assert proof is not None
             # The first frame of the upper layer may come in one read with the proof.
             stranger.say(frame(proof) + frame(b"early"))
-            assert handshake.receive(await stranger.hear_frame()).peer == REPLICA
             await until(lambda: recorder.payloads == [b"early"])
             assert recorder.connections[0].peer == CLIENT
             assert not recorder.connections[0].dialed

@@ -43,7 +43,8 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
     }
     of_members = ("cluster.monitoring", "logs", "paxos.acceptor", "paxos.leader", "roles.metrics", "roles.replica")
     of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
-    assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers)}
+    on_demand = ("client.watch", "pickling.comparing")
+    assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers, *on_demand)}
 
 
 def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
