@@ -24,12 +24,12 @@ from concoord_ray.api.ensemble import status as status
 from concoord_ray.api.ensemble import take_over as take_over
 from concoord_ray.api.handle import Handle as Handle
 from concoord_ray.api.handle import Method as Method
+from concoord_ray.api.health import EnsembleStatus as EnsembleStatus
+from concoord_ray.api.health import MemberStatus as MemberStatus
 from concoord_ray.api.recovery import backup as backup
 from concoord_ray.api.recovery import recover as recover
 from concoord_ray.api.recovery import restore as restore
 from concoord_ray.api.shipped import MultiLock as MultiLock
-from concoord_ray.cluster.members import EnsembleStatus as EnsembleStatus
-from concoord_ray.cluster.members import MemberStatus as MemberStatus
 from concoord_ray.errors import ArchiveUnavailable as ArchiveUnavailable
 from concoord_ray.errors import CallCancelled as CallCancelled
 from concoord_ray.errors import CallTimeout as CallTimeout

@@ -47,6 +47,6 @@ def _leave() -> None:
     from concoord_ray.ray_private.worker import is_worker, worker_id  # noqa: PLC0415
 
     if worker_id() and not is_worker():
-        from concoord_ray.cluster.driver_exit import leave  # noqa: PLC0415
+        from concoord_ray.handover.driver_exit import leave  # noqa: PLC0415
 
         leave()

@@ -39,12 +39,12 @@ from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.api.porting import check_methods, check_options
+from concoord_ray.caller.attachment import Attachment, attachment_to, find_attachment, stand_in
+from concoord_ray.caller.reference_counting import Lifeline
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, find_attachment, stand_in
 from concoord_ray.cluster.environment import differing_libraries
-from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.arguments import argument_texts, default_texts, differ

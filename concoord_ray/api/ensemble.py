@@ -25,31 +25,24 @@ from msgspec.structs import replace
 
 from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
+from concoord_ray.api.health import EnsembleStatus, gather_status, notes_on_ray
+from concoord_ray.api.resizing import await_answer, resize, shut_down_error
 from concoord_ray.archive.standing import Wish
+from concoord_ray.caller.attachment import ask, ask_any, attachment_to, check_has_members, detach, stand_in
 from concoord_ray.client.listings import all_uses, list_all
 from concoord_ray.client.parts import in_each
-from concoord_ray.cluster import actors, environment, records, wishes
-from concoord_ray.cluster.attachment import ask, ask_any, attachment_to, check_has_members, detach, stand_in
-from concoord_ray.cluster.driver_exit import watch_exit
-from concoord_ray.cluster.liaison import first_run
-from concoord_ray.cluster.lookout import find_stopped
-from concoord_ray.cluster.members import (
-    EnsembleStatus,
-    await_answer,
-    await_archive,
-    build,
-    check_disks,
-    destroy,
-    gather_status,
-    notes_on_ray,
-    resize,
-    shut_down_error,
-)
+from concoord_ray.cluster import actors, environment, records
+from concoord_ray.cluster.members import build, check_disks, destroy
 from concoord_ray.cluster.records import NameRecord, Plan, Run
 from concoord_ray.cluster.restoring import retry_missing_code
 from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, switch, variable_of, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.handover import desired_state
+from concoord_ray.handover.controller import first_run
+from concoord_ray.handover.driver_exit import watch_exit
+from concoord_ray.handover.flush import await_archive
+from concoord_ray.handover.observer import find_stopped
 from concoord_ray.protocol.commands import (
     Command,
     Delete,
@@ -305,7 +298,7 @@ def _start(name: str, config: Config, given: Mapping[str, Any], wish: Wish | Non
     plan, is_ours = run.plan, held.run is None
     if run.place is not None:
         watch_exit()
-        return wishes.settle(plan, wish or by_default, until_s, is_ours=is_ours)
+        return desired_state.settle(plan, wish or by_default, until_s, is_ours=is_ours)
     if records.is_running(plan):
         environment.reconciler_of(plan, until_s)
         return plan
@@ -409,9 +402,9 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     if (local := stand_in()) is not None:
         local.stop(plan.name)
     elif force:
-        wishes.kill(plan)
+        desired_state.kill(plan)
     else:
-        wishes.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
+        desired_state.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)
     if plan.rescued is not None:
         text = "a recovery of %r had not ended: its state stays in %s, and recover() takes that file as source="
         logger.warning(text, plan.name, plan.rescued)

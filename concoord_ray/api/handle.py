@@ -20,6 +20,9 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
+from concoord_ray.caller.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
+from concoord_ray.caller.object_refs import start_for_ref
+from concoord_ray.caller.reference_counting import Lifeline
 from concoord_ray.client import calls
 from concoord_ray.client.block_context import before_acquire, current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
@@ -30,9 +33,6 @@ from concoord_ray.client.keys import call_key, check_key
 from concoord_ray.client.listings import KeyIterator
 from concoord_ray.client.parts import in_each
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
-from concoord_ray.cluster.lifelines import Lifeline
-from concoord_ray.cluster.refs import start_for_ref
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.sealed import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys

@@ -29,25 +29,25 @@ import ray
 
 from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, linked, or_default, status
 from concoord_ray.api.handle import Handle
+from concoord_ray.api.health import EnsembleStatus, MemberStatus, gather_status
+from concoord_ray.api.resizing import shut_down_error
 from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
+from concoord_ray.caller.attachment import attachment_to, check_has_members, detach
 from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.attachment import attachment_to, check_has_members, detach
-from concoord_ray.cluster.driver_exit import watch_exit
-from concoord_ray.cluster.liaison import Liaison, recovery_run, wake_liaison
-from concoord_ray.cluster.members import (
-    EnsembleStatus,
-    MemberStatus,
-    await_nodes,
-    build,
-    destroy,
-    gather_status,
-    shut_down_error,
-)
+from concoord_ray.cluster.members import await_nodes, build, destroy
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.cluster.restart import find_in_scratch, find_replaced, find_saved
-from concoord_ray.cluster.restoring import OnProgress, Restored, replayed, step, unloaded, unobserved
+from concoord_ray.cluster.restoring import (
+    OnProgress,
+    Restored,
+    replayed,
+    retry_missing_code,
+    step,
+    unloaded,
+    unobserved,
+)
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
 from concoord_ray.disk.log_files import LogFiles
@@ -61,6 +61,8 @@ from concoord_ray.errors import (
     Quarantined,
     QuorumLost,
 )
+from concoord_ray.handover.controller import Liaison, recovery_run, wake_liaison
+from concoord_ray.handover.driver_exit import watch_exit
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Reinstate, Resume, decode_outline
@@ -337,6 +339,8 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
         state = Liaison(plan, saved, progress).claim(until_s)
     else:
         state = build(plan, until_s, saved, progress)
+        if state is not None and state.has_quarantines:
+            retry_missing_code(attachment_to(plan.name, plan.ensemble).client)
     if state is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
     if plan.config.archive:

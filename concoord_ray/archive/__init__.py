@@ -43,8 +43,8 @@ Calls never wait for the archive, so it is no lease: a run that is cut off from 
 on serving. Its generation is far below its successor's, so fencing tokens still tell them apart.
 
 **Between clusters**, the pure ``standing.next_step`` decides every start, recovery, hand-over and takeover.
-``cluster.lookout`` finds out what it asks for, ``cluster.liaison`` takes the step, and ``cluster.wishes`` has ``init``,
-``take_over`` and ``shutdown`` record a wish and wait. An update goes like this:
+``handover.observer`` finds out what it asks for, ``handover.controller`` takes the step, and ``handover.desired_state``
+has ``init``, ``take_over`` and ``shutdown`` record a wish and wait. An update goes like this:
 
 1. The new cluster gets the owner's secret through the bucket (``admission``), and becomes a guest. Its members start,
    wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays never

@@ -1,4 +1,4 @@
-"""Decide what a cluster does next about its archive. This does no I/O: ``cluster.liaison`` looks, asks, and acts.
+"""Decide what a cluster does next about its archive. This does no I/O: ``handover.controller`` looks, asks, and acts.
 
 A cluster's **standing** belongs to its current run, and only goes forward::
 

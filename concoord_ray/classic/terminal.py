@@ -48,15 +48,16 @@ from concoord_ray import objects
 from concoord_ray.api import ensemble, shipped
 from concoord_ray.api.decorator import replicated
 from concoord_ray.api.ensemble import shutdown
+from concoord_ray.api.health import gather_status
+from concoord_ray.api.resizing import resize
+from concoord_ray.caller.attachment import Attachment, ask, attachment_to
+from concoord_ray.caller.ray_connection import connect, find_cluster
 from concoord_ray.classic.addresses import DEFAULT_PORT
 from concoord_ray.classic.endpoints import Listing
 from concoord_ray.classic.private_files import create_token, private_directory
 from concoord_ray.classic.ticket import TOKEN_VARIABLE, Endpoint, Ticket, fetch_ticket, known_token
 from concoord_ray.classic.user_classes import load_class
 from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.attachment import Attachment, ask, attachment_to
-from concoord_ray.cluster.connecting import connect, find_cluster
-from concoord_ray.cluster.members import gather_status, resize
 from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.config import Config

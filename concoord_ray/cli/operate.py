@@ -25,11 +25,11 @@ from rich.filesize import decimal
 from rich.live import Live
 from rich.text import Text
 
-from concoord_ray.api import ensemble
-from concoord_ray.cluster import members, records
+from concoord_ray.api import ensemble, health, resizing
+from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.caller.ray_connection import connect
+from concoord_ray.cluster import records
 from concoord_ray.cluster.actors import find_nodes
-from concoord_ray.cluster.connecting import connect
-from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import count_nodes
 from concoord_ray.cluster.settings import config_of, parse, with_environment
@@ -236,7 +236,7 @@ def _status(options: argparse.Namespace) -> int:
     def look() -> EnsembleStatus:
         while time.monotonic() < until_s:
             plan = records.find_plan(options.name)
-            if plan is not None and is_final(status := members.gather_status(plan)):
+            if plan is not None and is_final(status := health.gather_status(plan)):
                 return status
             time.sleep(_NODE_POLL_INTERVAL_S)
         return ensemble.status(options.name)
@@ -632,7 +632,7 @@ def _resize(options: argparse.Namespace) -> int:
         raise ConfigurationError("Say how many there should be: --replicas N, --acceptors N, or both.")
     connect(options.address)
     plan = existing_plan(options.name)
-    status = members.resize(plan, options.replicas, options.acceptors, options.timeout)
+    status = resizing.resize(plan, options.replicas, options.acceptors, options.timeout)
     print(f"Ensemble {options.name!r} has acceptors {len(status.acceptors)}, replicas {len(status.replicas)}.")
     return 0
 
@@ -657,11 +657,11 @@ def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _drain(options: argparse.Namespace) -> int:
     """Drain the node, or end its drain."""
     connect(options.address)
-    node_id = members.find_node(options.node)
+    node_id = resizing.find_node(options.node)
     if options.undo:
         records.mark_drained(node_id, is_drained=False)
     else:
-        members.drain(node_id, options.timeout)
+        resizing.drain(node_id, options.timeout)
     print(f"Node {node_id[:_NODE_CHARACTERS]} may {'have members again' if options.undo else 'go'}.")
     return 0
 

@@ -17,8 +17,8 @@ from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextC
 from concoord_ray.api import ensemble, recovery, sources
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.archive.contents import Contents, list_archives
+from concoord_ray.caller.ray_connection import connect
 from concoord_ray.cli.operate import add_options, add_timeout, columns, existing_plan, show
-from concoord_ray.cluster.connecting import connect
 from concoord_ray.cluster.restoring import OnProgress
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError

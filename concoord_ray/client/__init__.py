@@ -37,8 +37,8 @@ it, which differ in the record's ``on_end`` and in what cancels them:
 
 **A ref**, as from ``sem.acquire.remote()``, goes like this:
 
-1. ``cluster.refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing. If a permit
-   is free, the reply arrives meanwhile, and the caller gets a ref that has its value already.
+1. ``caller.object_refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing. If a
+   permit is free, the reply arrives meanwhile, and the caller gets a ref that has its value already.
 2. Otherwise the replicas park the call, which stays ``SENT``. The process starts the Ray task ``collect`` on its node's
    gateway, and returns that task's ref. The task only waits; the gateway never sees the call.
 3. Somebody's ``release`` grants the permit, and the leader replies: ``ANSWERED``. The process posts the reply to the

@@ -341,7 +341,7 @@ def for_reader(result: Result, token: object = None) -> Any:
 
     A pickled value or an error is wrapped in ``Encoded``, so that only the process that reads the ref decodes it.
 
-    ``token`` keeps the unnamed objects in the result alive (see ``cluster.lifelines``).
+    ``token`` keeps the unnamed objects in the result alive (see ``caller.reference_counting``).
     """
     if result.outcome is PLAIN:
         return decode_plain(result.payload)

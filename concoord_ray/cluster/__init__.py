@@ -1,13 +1,13 @@
 """An ensemble on a Ray cluster: its record in the GCS, its actors, and the nodes that they run on.
 
 ``records`` stores what should exist, ``placement`` decides the next change, ``actors`` carries it out in Ray, and
-``reconciler`` repeats these three. ``members`` starts, resizes and stops an ensemble for a user, and ``attachment``
-connects a caller's process to one.
+``reconciler`` repeats these three. ``members`` starts, resizes and stops an ensemble for a user, and
+``caller.attachment`` connects a caller's process to one.
 
 **A start** goes like this:
 
 1. ``api.ensemble.init`` looks the ensemble's name up in the GCS (``records``) and, with storage, asks what the nodes'
-   disks have (``restart``). With an archive, ``liaison`` decides how the run begins.
+   disks have (``restart``). With an archive, ``handover.controller`` decides how the run begins.
 2. ``members`` creates the placement groups and the actors, and decides the first view by put-if-absent. A job with a
    ``runtime_env`` leaves their creation to the reconciler (``environment``).
 3. The replicas elect a leader, and the client opens its session.

@@ -19,9 +19,9 @@ from typing_extensions import override
 
 from concoord_ray.api import module_handles
 from concoord_ray.api.ensemble import kill_session
+from concoord_ray.caller.attachment import Attachment, standing_in
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.client import Client
-from concoord_ray.cluster.attachment import Attachment, standing_in
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.errors import CallTimeout, ConfigurationError

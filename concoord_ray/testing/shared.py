@@ -12,9 +12,9 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, module_handles
+from concoord_ray.caller.attachment import attachment_to, detach
 from concoord_ray.client.listings import list_all
 from concoord_ray.cluster import records, settings
-from concoord_ray.cluster.attachment import attachment_to, detach
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.commands import Delete, ListObjects

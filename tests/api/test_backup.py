@@ -10,8 +10,8 @@ import pytest
 import ray
 
 from concoord_ray.api import recovery
+from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
 from concoord_ray.machine.state_machine import StateMachine
 

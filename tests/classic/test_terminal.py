@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 import ray
 
+from concoord_ray.caller import ray_connection
 from concoord_ray.classic import terminal
 from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.cli import main
-from concoord_ray.cluster import connecting
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import LogReceiver
 from concoord_ray.objects import Counter
@@ -128,7 +128,7 @@ def test_errors_of_ray_init_are_reported_in_one_line(
     monkeypatch.setattr(ray, "init", refuse)
     refusal = pytest.raises(ConfigurationError, match=r"was started with: Ray: 2\.0\.0 Python: 3\.7")
     with socket.create_server(("", 0)) as listening, refusal:  # Ray looks at this machine's outer address.
-        connecting.connect(f"127.0.0.1:{listening.getsockname()[1]}")
+        ray_connection.connect(f"127.0.0.1:{listening.getsockname()[1]}")
     assert capfd.readouterr().err == ""
 
 
@@ -136,29 +136,29 @@ def test_wrong_tls_settings_are_reported_before_ray_tries_them(
     monkeypatch: pytest.MonkeyPatch, certificates: Path
 ) -> None:
     use(monkeypatch, certificates)
-    monkeypatch.setattr(connecting, "find_cluster", lambda address: address)
+    monkeypatch.setattr(ray_connection, "find_cluster", lambda address: address)
     monkeypatch.delattr(ray, "init")
     with contextlib.closing(LogReceiver("127.0.0.1", 0, lambda _: None)) as server:  # Any server with TLS will do.
         with pytest.raises(ConfigurationError, match=r"TLS certificate of .* does not name 127\.0\.0\.1"):
-            connecting.connect(str(server.address))
+            ray_connection.connect(str(server.address))
         monkeypatch.delenv("RAY_USE_TLS")
         with pytest.raises(ConfigurationError, match="uses TLS, and this process does not"):
-            connecting.connect(str(server.address))
+            ray_connection.connect(str(server.address))
 
 
 def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     own: dict[str, bool] = {}
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr("concoord_ray.cluster.connecting.cluster_address", lambda _: "192.0.2.1:1")
-    monkeypatch.setattr(connecting, "_check_that_somebody_listens", lambda _: None)
-    monkeypatch.setattr(connecting, "own_clusters", lambda: own)
+    monkeypatch.setattr("concoord_ray.caller.ray_connection.cluster_address", lambda _: "192.0.2.1:1")
+    monkeypatch.setattr(ray_connection, "_check_that_somebody_listens", lambda _: None)
+    monkeypatch.setattr(ray_connection, "own_clusters", lambda: own)
     with pytest.raises(ConfigurationError, match=r"no node of yours.*--address 192\.0\.2\.1:1"):
-        connecting.find_cluster("auto")
-    assert connecting.find_cluster("192.0.2.1:1") == "192.0.2.1:1"
+        ray_connection.find_cluster("auto")
+    assert ray_connection.find_cluster("192.0.2.1:1") == "192.0.2.1:1"
     assert not terminal._has_own_cluster()
     own.update({"192.0.2.1:2": True, "192.0.2.1:3": True})
     assert terminal._has_own_cluster()
-    assert connecting.find_cluster("auto") in own
+    assert ray_connection.find_cluster("auto") in own
 
 
 def test_a_missing_ray_is_reported_in_one_line() -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cli import operate
 from concoord_ray.cli.operate import (
     columns,
@@ -24,7 +25,6 @@ from concoord_ray.cli.operate import (
     title_of,
     uses_as_text,
 )
-from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address

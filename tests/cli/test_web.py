@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cli.web import PageData, Server
-from concoord_ray.cluster.members import EnsembleStatus, MemberStatus
 from concoord_ray.cluster.records import LoggedEvent
 from concoord_ray.errors import ConfigurationError, QuorumLost
 

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.api import resizing
 from concoord_ray.cluster import actors, members, records
 from tests.integration.waiting import until
 
@@ -253,7 +254,7 @@ def drain(timeout_s: float) -> str:
     """Drain the cluster's only node, and return what that has logged."""
     handler = logging.StreamHandler(text := io.StringIO())
     members.logger.addHandler(handler)
-    members.drain(members.find_node(None), timeout_s)
+    resizing.drain(resizing.find_node(None), timeout_s)
     members.logger.removeHandler(handler)
     return text.getvalue()
 
@@ -264,7 +265,7 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
-    records.mark_drained(members.find_node(None), is_drained=False)
+    records.mark_drained(resizing.find_node(None), is_drained=False)
 
 
 def join_as_client() -> None:

@@ -13,7 +13,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import LinkKind
-from concoord_ray.cluster import ownership
+from concoord_ray.cluster import archiving
 from concoord_ray.protocol.generations import LOST_TOKENS
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
@@ -144,7 +144,7 @@ def test_local_disks_win_only_while_the_archive_goes_on_from_them(
 
     def crash() -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(ownership, "release", lambda *_: None)
+            patch.setattr(archiving, "release", lambda *_: None)
             concoord.shutdown(name, force=True)
 
     def add() -> int:

@@ -12,7 +12,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.disk.journal import JOURNAL_NAME
 from concoord_ray.disk.scratch import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble

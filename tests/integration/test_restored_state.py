@@ -12,8 +12,8 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
+from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.cluster import actors
-from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.protocol.commands import Flush
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, await_restart, kill, kill_with_data, leader

@@ -13,8 +13,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.cluster import records
-from concoord_ray.cluster.attachment import attachment_to
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers

@@ -17,6 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray import Counter, Map
+from concoord_ray.api.health import _clock_notes
 from concoord_ray.api.sources import read_source
 from concoord_ray.archive import writer
 from concoord_ray.archive.bucket import Bucket
@@ -25,10 +26,11 @@ from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.moments import state_at
 from concoord_ray.archive.standing import Reason, Wish
-from concoord_ray.cluster.lookout import Look, Lookout
-from concoord_ray.cluster.members import _clock_notes, await_archive
-from concoord_ray.cluster.ownership import best_report, members_answer
+from concoord_ray.cluster.archiving import best_report
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
+from concoord_ray.handover.claiming import members_answer
+from concoord_ray.handover.flush import await_archive
+from concoord_ray.handover.observer import Look, Lookout
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved import SavedState

@@ -16,9 +16,9 @@ import pytest
 from typing_extensions import override
 
 from concoord_ray.api.handle import Handle
+from concoord_ray.caller.reference_counting import Lifeline
 from concoord_ray.client import leader_client
 from concoord_ray.client.client import Client
-from concoord_ray.cluster.lifelines import Lifeline
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,

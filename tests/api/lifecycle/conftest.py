@@ -15,10 +15,11 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, recovery
-from concoord_ray.cluster import actors, environment, members, records, wishes
+from concoord_ray.cluster import actors, environment, members, records
 from concoord_ray.cluster.actors import Described, Key
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import Plan
+from concoord_ray.handover import desired_state
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
@@ -157,7 +158,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(recovery, "find_in_scratch", lambda _, known: known)
     monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
-    monkeypatch.setattr(wishes, "detach", lambda _: None)
+    monkeypatch.setattr(desired_state, "detach", lambda _: None)
     for module in (ensemble, recovery):
         monkeypatch.setattr(module, "detach", lambda *_: None)
         monkeypatch.setattr(

@@ -15,10 +15,11 @@ import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.standing import Place, Reason, Standing, Wish
-from concoord_ray.cluster import liaison, lookout, ownership, records
-from concoord_ray.cluster.liaison import Liaison
+from concoord_ray.cluster import records
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
+from concoord_ray.handover import claiming, controller, observer
+from concoord_ray.handover.controller import Liaison
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import run_info
@@ -39,7 +40,7 @@ def die() -> None:
 
 @pytest.fixture
 def config(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
-    monkeypatch.setattr(lookout, "is_cluster_ending", lambda _: False)
+    monkeypatch.setattr(observer, "is_cluster_ending", lambda _: False)
     return Config(archive=tmp_path.as_uri())
 
 
@@ -97,7 +98,7 @@ def test_a_liaison_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cl
 
 def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     written_by(config, OTHER_OWNER)
-    monkeypatch.setattr(lookout, "is_cluster_ending", lambda _: True)
+    monkeypatch.setattr(observer, "is_cluster_ending", lambda _: True)
     run = work(guest_with(config))
     assert run is not None
     assert (run.has_members, run.waits_for) == (False, Reason.VACANCY)
@@ -115,7 +116,7 @@ def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
     config: Config, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, other: Any, text: str
 ) -> None:
     written_by(config, replace(OTHER_OWNER, **other))
-    monkeypatch.setattr(ownership, "members_answer", lambda *_: True)
+    monkeypatch.setattr(claiming, "members_answer", lambda *_: True)
     with pytest.raises(concoord.ConfigurationError, match=text):
         concoord.init(archive=config.archive)
     assert work(guest_with(config)) is None
@@ -127,9 +128,9 @@ def test_a_start_from_a_copy_of_a_living_owners_archive_says_so(
     config: Config, monkeypatch: pytest.MonkeyPatch, url: str, text: str
 ) -> None:
     written_by(config, replace(OTHER_OWNER, url=url, settings={} if url else OTHER_OWNER.settings))
-    monkeypatch.setattr(ownership, "members_answer", lambda *_: True)
-    monkeypatch.setattr(liaison, "_COPY_TIMEOUT_S" if url else "_ANSWER_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(liaison, "_ASK_AGAIN_S", 0.0)
+    monkeypatch.setattr(claiming, "members_answer", lambda *_: True)
+    monkeypatch.setattr(controller, "_COPY_TIMEOUT_S" if url else "_ANSWER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(controller, "_ASK_AGAIN_S", 0.0)
     with pytest.raises(concoord.ConfigurationError, match=rf"{text}.*recover\('default', source='{config.archive}'"):
         concoord.init(archive=config.archive, timeout_s=1000)
 
@@ -139,14 +140,14 @@ def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
 ) -> None:
     written_by(config, OTHER_OWNER)
     arguments: Any = "default", replace(config, storage="/disks"), {}, Wish.STAND_BY, math.inf
-    monkeypatch.setattr(lookout, "find_data", lambda *_: None)
-    monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION, ("archived",)))
-    run = liaison.first_run(*arguments)
+    monkeypatch.setattr(observer, "find_data", lambda *_: None)
+    monkeypatch.setattr(controller, "find_replaced", lambda *_: (GENERATION, ("archived",)))
+    run = controller.first_run(*arguments)
     assert run is not None
     assert run.plan.generation > GENERATION
-    monkeypatch.setattr(liaison, "find_replaced", lambda *_: (GENERATION + 1, ("recovered",)))
+    monkeypatch.setattr(controller, "find_replaced", lambda *_: (GENERATION + 1, ("recovered",)))
     with pytest.raises(concoord.ConfigurationError, match="has gone on without file://"):
-        liaison.first_run(*arguments)
+        controller.first_run(*arguments)
 
 
 def test_a_mere_client_needs_an_archive_that_somebody_owns(config: Config) -> None:

@@ -9,10 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
-from concoord_ray.cluster import members, records
-from concoord_ray.cluster.attachment import attachment_to
+from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.cluster import records
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
@@ -33,7 +34,7 @@ def begun(plan: Plan) -> Plan:
 
 
 def drain_a_node(_name: str) -> None:
-    members.drain("n", 1.0)
+    resizing.drain("n", 1.0)
 
 
 def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.api import ensemble, recovery
+from concoord_ray.api.health import EnsembleStatus
 from concoord_ray.cluster import records
-from concoord_ray.cluster.members import EnsembleStatus
 from concoord_ray.cluster.records import Plan, Rescued, Run
 from concoord_ray.config import Config
 from concoord_ray.disk.files import write_file

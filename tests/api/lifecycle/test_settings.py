@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import decorator, ensemble
-from concoord_ray.cluster import lookout
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.handover import observer
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
 
 @pytest.mark.parametrize("selector", ["disk=!hdd, a.io/zone=in(a,b)", '{"disk": "!hdd", "a.io/zone": "in(a,b)"}'])
 def test_arguments_come_before_variables(monkeypatch: pytest.MonkeyPatch, selector: str) -> None:
-    monkeypatch.setattr(lookout, "missing_nodes", lambda *_: 0)
+    monkeypatch.setattr(observer, "missing_nodes", lambda *_: 0)
     variables = {"REPLICAS": "2", "ACCEPTORS": "5", "SESSION_TTL_S": "30", "STORAGE": "/x", "LABEL_SELECTOR": selector}
     for name, value in variables.items():
         monkeypatch.setenv(f"CONCOORD_{name}", value)

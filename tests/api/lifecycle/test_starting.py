@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import ensemble
-from concoord_ray.cluster import actors, lookout, records, restart
+from concoord_ray.cluster import actors, records, restart
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import DiskScan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.handover import observer
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
 from tests.api.lifecycle.conftest import PATIENCE_S, Cluster, Elsewhere, Stop
@@ -245,7 +246,7 @@ def test_init_looks_for_data_on_the_nodes_that_it_has_waited_for(monkeypatch: py
     judge = restart.judge
     monkeypatch.setattr(actors, "find_nodes", lambda *_: nodes)
     monkeypatch.setattr(restart, "judge", lambda *given: judge(*given) if nodes else (None, ""))
-    monkeypatch.setattr(lookout, "await_nodes", lambda *_: nodes.update(n=Node("n")))
+    monkeypatch.setattr(observer, "await_nodes", lambda *_: nodes.update(n=Node("n")))
     assert ensemble.init("here", storage="/x").id == "e" * 32
 
 

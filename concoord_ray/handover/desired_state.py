@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from concoord_ray.archive import standing
 from concoord_ray.archive.standing import Place, Reason, Source, Wish
-from concoord_ray.cluster import actors, liaison, members, ownership, records
-from concoord_ray.cluster.attachment import detach
-from concoord_ray.cluster.lookout import Look, Lookout, find_ready_guest, is_guest_starting
+from concoord_ray.caller.attachment import detach
+from concoord_ray.cluster import actors, archiving, members, records
 from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
+from concoord_ray.handover import controller
+from concoord_ray.handover.observer import Look, Lookout, find_ready_guest, is_guest_starting
 
 logger = logging.getLogger(__name__)
 
@@ -63,9 +64,9 @@ def settle(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bool) -> P
 def _start_own(plan: Plan, until_s: float) -> None:
     """Start the members of a cluster's first run in this process, which so gets the errors. Remove it if that fails."""
     try:
-        liaison.Liaison(plan).claim(until_s)
+        controller.Liaison(plan).claim(until_s)
         if (run := records.find_run(plan)) is not None and run.is_guest and run.has_members:
-            liaison.wake_liaison(plan)
+            controller.wake_liaison(plan)
             members.await_members(plan, until_s)
     except BaseException as error:
         if isinstance(error, ConfigurationError) and records.find_run(plan) is None and records.find_current(plan):
@@ -81,9 +82,9 @@ def _await_settled(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bo
         assert run.place is not None
         if run.is_claiming and not _has_liaison(plan):
             if run.view is not None or run.place.source is Source.NOTHING:  # Any process can finish such a start.
-                liaison.Liaison(run.plan).step(run, until_s)
+                controller.Liaison(run.plan).step(run, until_s)
         elif not is_woken:
-            liaison.wake_liaison(run.plan)
+            controller.wake_liaison(run.plan)
             is_woken = True
         elif standing.is_fulfilled(run.place, run.waits_for, wish) and _serves(run, until_s, must_write=is_ours):
             return run.plan
@@ -100,8 +101,8 @@ def _serves(run: Run, until_s: float, *, must_write: bool) -> bool:
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
-            ownership.await_writer(run.plan, until_s, outcome)
-    return (report := ownership.find_report(run.plan)) is None or not report.is_ending
+            archiving.await_writer(run.plan, until_s, outcome)
+    return (report := archiving.find_report(run.plan)) is None or not report.is_ending
 
 
 def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
@@ -116,7 +117,7 @@ def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
         )
     if not (run.is_guest or run.is_owner):
         doing = "claiming" if run.is_claiming else "releasing"
-        why = f"It is still {doing} {ownership.chain_of(run.plan)}, and goes on with that."
+        why = f"It is still {doing} {archiving.chain_of(run.plan)}, and goes on with that."
     elif must_own:
         why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
     else:
@@ -141,11 +142,11 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
         kill(plan)
         return
     if run.is_owner:
-        ownership.await_writer(run.plan, until_s, _NOT_STOPPED)
+        archiving.await_writer(run.plan, until_s, _NOT_STOPPED)
         if not _await_guest(run, guest_timeout_s):
             detach(plan.name)  # The next cluster need not wait for this process's lease.
     with _requesting(plan, Wish.LEAVE):
-        liaison.wake_liaison(run.plan)
+        controller.wake_liaison(run.plan)
         run = _await_stop(plan, until_s)
     if run is None:
         detach(plan.name)
@@ -184,11 +185,11 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
 def _not_stopped(run: Run) -> Exception:
     plan = run.plan
     if run.is_owner:
-        return ownership.trouble(plan, ownership.find_report(plan), _NOT_STOPPED)
+        return archiving.trouble(plan, archiving.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
-    if not (run.is_guest or run.is_claiming) and not ((report := ownership.find_report(plan)) and report.is_over):
+    if not (run.is_guest or run.is_claiming) and not ((report := archiving.find_report(plan)) and report.is_over):
         outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
-        return ownership.trouble(plan, report, outcome)
+        return archiving.trouble(plan, report, outcome)
     return ArchiveUnavailable(
         f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.hindrance}".strip()
     )

@@ -7,9 +7,9 @@ is answered before ``.remote()`` returns, and a driver's call of a method that c
 A cheaper ref is copied into every task that gets it, and Ray counts no references inside its value. So it is only for a
 *simple* result: one that is small and contains no handles. Any other result goes through the gateway, which makes it an
 ordinary result of an actor: Ray puts it into the object store if it is large, and counts the token that keeps its
-unnamed objects alive (``lifelines.token_for``). A driver has to choose before it knows the result. If the driver chose
-the cheaper ref and the result is not simple, the gateway puts the value into the object store for the driver. The
-driver holds the handles itself while the ref exists, and takes later refs of that method from the gateway.
+unnamed objects alive (``reference_counting.token_for``). A driver has to choose before it knows the result. If the
+driver chose the cheaper ref and the result is not simple, the gateway puts the value into the object store for the
+driver. The driver holds the handles itself while the ref exists, and takes later refs of that method from the gateway.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from typing import Any, cast
 import msgspec
 import ray
 
+from concoord_ray.caller.attachment import Attachment
+from concoord_ray.caller.reference_counting import token_for
 from concoord_ray.client.calls import (
     GIVES_BACK,
     PARKS,
@@ -34,8 +36,6 @@ from concoord_ray.client.calls import (
     portable,
 )
 from concoord_ray.client.client import Client
-from concoord_ray.cluster.attachment import Attachment
-from concoord_ray.cluster.lifelines import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.values import check_ensemble, encode, family_keys

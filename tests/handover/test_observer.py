@@ -15,12 +15,13 @@ import concoord_ray as concoord
 from concoord_ray.archive.admission import offer
 from concoord_ray.archive.link import Contact, Successor
 from concoord_ray.archive.standing import Reason, Wish
-from concoord_ray.cluster import lookout, ownership, wishes
-from concoord_ray.cluster.attachment import attachment_to
-from concoord_ray.cluster.lookout import Look, Lookout
+from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.cluster import archiving
 from concoord_ray.cluster.records import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import QuorumLost
+from concoord_ray.handover import claiming, desired_state, observer
+from concoord_ray.handover.observer import Look, Lookout
 from concoord_ray.paxos.messages import Member, Role
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
@@ -35,7 +36,7 @@ def look() -> Look:
 def test_a_cluster_may_hold_the_objects_that_are_not_listed(
     monkeypatch: pytest.MonkeyPatch, listed: int, may_hold: bool
 ) -> None:
-    monkeypatch.setattr(lookout, "_LISTED", listed)
+    monkeypatch.setattr(observer, "_LISTED", listed)
     with concoord.Lock.remote(), concoord.Lock.remote():
         assert look().holds_here is may_hold
 
@@ -44,14 +45,14 @@ def test_a_cluster_may_hold_the_objects_that_are_not_listed(
 def test_a_cluster_may_have_the_holders_that_are_not_listed(
     monkeypatch: pytest.MonkeyPatch, listed: int, may_hold: bool
 ) -> None:
-    monkeypatch.setattr(lookout, "_LISTED", listed)
+    monkeypatch.setattr(observer, "_LISTED", listed)
     semaphore = concoord.Semaphore.remote(2)
     with semaphore, semaphore:
         assert look().holds_here is may_hold
 
 
 def test_a_cluster_may_hold_something_in_an_ensemble_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookout, "all_uses", Mock(side_effect=QuorumLost))
+    monkeypatch.setattr(observer, "all_uses", Mock(side_effect=QuorumLost))
     assert look().holds_here
     assert look().explain(Reason.HOLDERS, Wish.LEAVE) == "Something may still be held: the ensemble does not answer."
 
@@ -65,11 +66,13 @@ def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_
 ) -> None:
     concoord.init()
     plan = replace(attachment_to("default").plan, config=Config(archive=tmp_path.as_uri()))
-    bucket = ownership.chain_of(plan).bucket
+    bucket = archiving.chain_of(plan).bucket
     if is_announced:
         offer(bucket, plan.run_id, Successor("green"))
     ready = Successor("green", "guest", (Contact(Member(Role.REPLICA, 0, 1), "127.0.0.1", 1),))
-    monkeypatch.setattr(wishes, "time", Mock(monotonic=lambda: 0.0, sleep=lambda _: offer(bucket, plan.run_id, ready)))
-    monkeypatch.setattr(ownership, "members_answer", lambda members, _: bool(members))
+    monkeypatch.setattr(
+        desired_state, "time", Mock(monotonic=lambda: 0.0, sleep=lambda _: offer(bucket, plan.run_id, ready))
+    )
+    monkeypatch.setattr(claiming, "members_answer", lambda members, _: bool(members))
     monkeypatch.setattr(Look, "holds_here", holds)
-    assert wishes._await_guest(Run(plan), timeout_s) is is_awaited
+    assert desired_state._await_guest(Run(plan), timeout_s) is is_awaited

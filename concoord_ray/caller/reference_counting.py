@@ -17,9 +17,9 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+from concoord_ray.caller.attachment import Attachment, attachments
 from concoord_ray.client.calls import GIVES_BACK, PausingTimeout, PendingCall
 from concoord_ray.client.client import Client, Finalizer
-from concoord_ray.cluster.attachment import Attachment, attachments
 from concoord_ray.errors import QuorumLost
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
 from concoord_ray.protocol.messages import Reply

@@ -11,14 +11,15 @@ from typing_extensions import override
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Successor
 from concoord_ray.archive.standing import Reason, Seen, Wish, Writing
+from concoord_ray.caller.attachment import attachment_to, cluster_label
 from concoord_ray.client.listings import all_uses
-from concoord_ray.cluster import ownership, records
-from concoord_ray.cluster.attachment import attachment_to, cluster_label
+from concoord_ray.cluster import archiving, records
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import find_data
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.handover import claiming
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
@@ -52,7 +53,7 @@ def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | No
 def _find_offers(plan: Plan) -> list[Successor]:
     from concoord_ray.archive.admission import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
 
-    return find_offers(ownership.chain_of(plan).bucket, plan.run_id)
+    return find_offers(archiving.chain_of(plan).bucket, plan.run_id)
 
 
 def is_guest_starting(plan: Plan) -> bool:
@@ -64,7 +65,7 @@ def find_ready_guest(plan: Plan) -> Successor | None:
     """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
     offers = _find_offers(plan)
     with ThreadPool() as threads:
-        answering = threads.map(lambda each: ownership.members_answer(each.members, plan.ensemble), offers)
+        answering = threads.map(lambda each: claiming.members_answer(each.members, plan.ensemble), offers)
         return next((each for each, answers in zip(offers, answering, strict=True) if answers), None)
 
 
@@ -133,7 +134,7 @@ class Look(Seen):
     @cached_property
     @override
     def owner_answers(self) -> bool:
-        return self.last is not None and ownership.members_answer(self.last.members, self.last.owner.ensemble)
+        return self.last is not None and claiming.members_answer(self.last.members, self.last.owner.ensemble)
 
     @property
     @override
@@ -141,7 +142,7 @@ class Look(Seen):
         last = self.last
         if last is None or last.successor is None or self._lookout.is_overdue:
             return False
-        return ownership.members_answer(last.successor.members, last.owner.ensemble)
+        return claiming.members_answer(last.successor.members, last.owner.ensemble)
 
     @property
     def other_version(self) -> str:
@@ -179,10 +180,10 @@ class Look(Seen):
         """The report of this cluster's leader on the archive."""
         run, watch = self._run, self._lookout.watch
         if run and watch and run.layout and run.is_owner and watch.plan.run_id == run.plan.run_id:
-            listed = ownership.best_report(watch.reports(run.layout).values())
+            listed = archiving.best_report(watch.reports(run.layout).values())
             if listed is not None and listed.is_working and not listed.is_ending:
                 return listed
-        return ownership.find_report(self._plan)
+        return archiving.find_report(self._plan)
 
     @property
     @override
@@ -196,7 +197,7 @@ class Look(Seen):
     @override
     def asked_by(self) -> Successor | None:
         asking = None if self._lookout.doorkeeper is None else self._lookout.doorkeeper.asked_by
-        is_gone = asking and asking.members and not ownership.members_answer(asking.members, self._plan.ensemble)
+        is_gone = asking and asking.members and not claiming.members_answer(asking.members, self._plan.ensemble)
         return None if is_gone else asking
 
     @cached_property

@@ -14,9 +14,9 @@ import pytest
 import ray
 
 from concoord_ray.api.ensemble import delete
+from concoord_ray.caller import reference_counting
+from concoord_ray.caller.object_refs import _is_unseen
 from concoord_ray.client.calls import PendingCall
-from concoord_ray.cluster import lifelines
-from concoord_ray.cluster.refs import _is_unseen
 from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.pickling.values import encode_arguments
@@ -166,9 +166,9 @@ def test_a_shared_object_is_deleted_with_its_last_handle_anywhere(
         told.append(dropped)
         return Token()
 
-    monkeypatch.setattr(lifelines, "counts_references", lambda: True)
-    monkeypatch.setattr(lifelines, "new_token", new_token)
-    monkeypatch.setattr(lifelines, "before_disconnect", lambda _: None)
+    monkeypatch.setattr(reference_counting, "counts_references", lambda: True)
+    monkeypatch.setattr(reference_counting, "new_token", new_token)
+    monkeypatch.setattr(reference_counting, "before_disconnect", lambda _: None)
     counter = here.make(Counter)
     text = pickle.dumps(counter)
     del counter
@@ -195,7 +195,7 @@ def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemb
 
 
 def test_a_fork_keeps_existing_objects_for_good(here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.cluster.lifelines.attachments", lambda: [here])
+    monkeypatch.setattr("concoord_ray.caller.reference_counting.attachments", lambda: [here])
     lock = here.make(Lock)
     child = os.fork()
     if not child:

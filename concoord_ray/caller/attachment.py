@@ -428,7 +428,7 @@ def _join_parent() -> bytes:
     """In a spawned child, connect to the Ray cluster of its parent. Return this process's worker id, if it has one."""
     with _lock:
         if type(address := _for_children().get(__name__)) is str and address and not ray_worker_id():
-            from concoord_ray.cluster.connecting import connect  # noqa: PLC0415  # It would slow every first call.
+            from concoord_ray.caller.ray_connection import connect  # noqa: PLC0415  # It would slow every first call.
 
             connect(address)
             _for_children()[__name__] = _ClusterAddress()  # After ray.shutdown this process does not join again.

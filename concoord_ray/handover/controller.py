@@ -42,15 +42,17 @@ from concoord_ray.archive.standing import (
     Wish,
     next_step,
 )
-from concoord_ray.cluster import actors, environment, members, ownership, records
-from concoord_ray.cluster.lookout import Look, Lookout
+from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.cluster import actors, archiving, environment, members, records
 from concoord_ray.cluster.monitoring import EventRecorder
 from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.cluster.restart import find_replaced
-from concoord_ray.cluster.restoring import OnProgress, Restored, unloaded, unobserved
+from concoord_ray.cluster.restoring import OnProgress, Restored, retry_missing_code, unloaded, unobserved
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
+from concoord_ray.handover import claiming
+from concoord_ray.handover.observer import Look, Lookout
 from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import FIRST_PROTOCOL
 from concoord_ray.paxos.membership import Size
@@ -249,7 +251,7 @@ def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:
     owner, ask_at_s = link.owner, 0.0
     while (secret := applicant.secret()) is None:
         if time.monotonic() >= ask_at_s:
-            if ask_at_s and (time.monotonic() > until_s or not ownership.members_answer(link.members, owner.ensemble)):
+            if ask_at_s and (time.monotonic() > until_s or not claiming.members_answer(link.members, owner.ensemble)):
                 return b""
             applicant.ask()
             ask_at_s = time.monotonic() + _ASK_AGAIN_S
@@ -373,10 +375,10 @@ class Liaison:
         if isinstance(step, ClaimAfter):
             self._attempts += 1
             is_hopeful = self._attempts <= _HOPEFUL_CLAIMS
-            with ownership.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():
+            with claiming.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():
                 self._claim(run, step.after_link, look.last, until_s)
         elif isinstance(step, Release):
-            ownership.end_run(run.plan, step.successor)
+            archiving.end_run(run.plan, step.successor)
             if run.is_owner:
                 to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
                 log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._lookout.chain}{to}")
@@ -459,7 +461,7 @@ class Liaison:
         assert run.place is not None
         if run.place.wish is Wish.RECOVER:
             members.destroy(run.plan)
-            raise ownership.Overtaken(
+            raise claiming.Overtaken(
                 f"{self._lookout.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
                 f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
                 f"source= and force=True."
@@ -477,14 +479,16 @@ class Liaison:
         is_restored = previous is not None and run.place.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
             saved = chain.state(previous)
-        claim = (lambda *_: None) if is_locked_here else functools.partial(ownership.claim, plan, previous)
+        claim = (lambda *_: None) if is_locked_here else functools.partial(claiming.claim, plan, previous)
         try:
             self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
-        except ownership.Overtaken as error:  # The next look shows by whom.
+        except claiming.Overtaken as error:  # The next look shows by whom.
             logger.info("%s", error)
             return
+        if self._restored is not None and self._restored.has_quarantines:
+            retry_missing_code(attachment_to(plan.name, plan.ensemble).client)
         if previous is not None and is_restored and self._restored is not None:
-            ownership.tell_of_start(plan, previous, self._restored)
+            claiming.tell_of_start(plan, previous, self._restored)
 
 
 def _note(run: Run | None, reason: str, hindrance: str) -> None:

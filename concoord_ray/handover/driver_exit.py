@@ -19,13 +19,13 @@ from collections.abc import Iterator
 import ray
 
 from concoord_ray.archive.link import LinkKind
-from concoord_ray.cluster import actors, ownership, records
-from concoord_ray.cluster.attachment import attachments, detach
-from concoord_ray.cluster.members import await_archive
+from concoord_ray.caller.attachment import attachments, detach
+from concoord_ray.cluster import actors, archiving, records
 from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.settings import variable_of
-from concoord_ray.cluster.wishes import stop
 from concoord_ray.errors import ConcoordError
+from concoord_ray.handover.desired_state import stop
+from concoord_ray.handover.flush import await_archive
 from concoord_ray.ray_private.cluster import has_started_gcs
 from concoord_ray.ray_private.worker import is_worker, worker_id
 
@@ -89,9 +89,9 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
         with _logged(f"cannot stop {plan.name!r} in order, and tries to release its archive all the same"):
             stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
         if (run := records.find_current(plan)) is not None:
-            ownership.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
+            archiving.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
     elif records.find_view(plan) is not None:
-        ownership.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
+        archiving.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
 
 
 @contextlib.contextmanager
@@ -105,7 +105,7 @@ def _logged(failure: str) -> Iterator[None]:
 
 def _is_released(plan: Plan) -> bool:
     """Return whether the archive's last owner has ended in order, so that the archive has every call."""
-    return (last := ownership.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
+    return (last := archiving.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
 
 
 atexit.register(leave)  # It runs before the handlers of Ray and of the attachments, which were registered earlier.

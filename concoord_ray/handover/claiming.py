@@ -1,0 +1,89 @@
+"""Claim an archive for a run, and find out whether its last owner still runs."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Iterable, Iterator
+from concurrent.futures import as_completed
+
+from concoord_ray.archive.chain import time_text
+from concoord_ray.archive.link import ChainLink, Contact, LinkKind
+from concoord_ray.cluster import records
+from concoord_ray.cluster.archiving import chain_of, tell_replicas
+from concoord_ray.cluster.records import Plan
+from concoord_ray.cluster.restoring import Restored
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import Address
+from concoord_ray.net.probe import is_member
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.archiver import contacts, run_info
+from concoord_ray.roles.directory import MemberReport
+from concoord_ray.thread_pool import ThreadPool
+
+logger = logging.getLogger(__name__)
+
+_PROGRESS_INTERVAL_S = 0.5
+_PROBE_TIMEOUT_S, _PROBES_AT_ONCE = 3.0, 32
+
+
+class Overtaken(ConfigurationError):
+    """Another run has written to the archive while this one was starting. Nothing was changed."""
+
+
+def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
+    """Return whether any of these members of an ensemble still listens."""
+    pool = ThreadPool(_PROBES_AT_ONCE, "concoord-probe")
+    try:
+        probes = [pool.submit(is_member, Address(host, port), ensemble, _PROBE_TIMEOUT_S) for _, host, port in members]
+        return any(each.result() for each in as_completed(probes))
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.
+
+
+def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:
+    """Log where a run continues from the archive, whether calls may be lost, and which data on disk it ignores."""
+    chain = chain_of(plan)
+    if last.kind is LinkKind.RELEASE:
+        logger.info("%r continues from %s, at %s", plan.name, chain, state.end)
+    else:
+        logger.warning(
+            "%r continues from %s, whose last owner did not end in order. The state ends at %s, and has all that was "
+            "acknowledged before %s; later calls may be missing. What was held is released, and fencing tokens are "
+            "above all earlier ones.",
+            *(plan.name, chain, state.end, time_text(last.as_of_ns)),
+        )
+    if others := [each for each in plan.replaced if each.partition(".")[0] != plan.ensemble]:
+        text = "the archive takes precedence over these data in %s/%s, which may be deleted: %s"
+        logger.warning(text, plan.config.storage, plan.name, ", ".join(others))
+
+
+@contextlib.contextmanager
+def callers_waiting(plan: Plan, after_link: int) -> Iterator[None]:
+    """During a block that gets the state for a claim, have the run's replicas tell clients that it makes progress."""
+    is_done = threading.Event()
+
+    def keep_telling() -> None:
+        while not is_done.wait(_PROGRESS_INTERVAL_S):
+            tell_replicas(plan, "expect_seed", after_link)
+
+    threading.Thread(target=keep_telling, name="concoord-progress", daemon=True).start()
+    try:
+        yield
+    finally:
+        is_done.set()
+
+
+def claim(plan: Plan, previous: ChainLink | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:
+    """Make the run the owner of its archive, before it serves (Rule A3). Safe to repeat, from any process.
+
+    The run begins with ``state``. If ``state`` is None, a run that has a first view continues from the nodes' disks,
+    and any other run begins empty.
+
+    Raises Overtaken if another run has written the link after ``previous``.
+    """
+    chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
+    seed, is_restart = b"" if state is None else state.seed, state is None and records.find_view(plan) is not None
+    if not chain.claim(run, previous, contacts(reports), seed, is_restart=is_restart):
+        raise Overtaken(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")

@@ -1,0 +1,38 @@
+"""Wait until the archive has every call that has returned."""
+
+from __future__ import annotations
+
+import time
+
+from concoord_ray.client.calls import Sleeper
+from concoord_ray.client.client import Client
+from concoord_ray.cluster import archiving
+from concoord_ray.errors import (
+    ArchiveUnavailable,
+    ConfigurationError,
+    OutcomeUnknown,
+)
+from concoord_ray.protocol.commands import Flush
+
+_LOOK_AGAIN_S = 0.1
+
+
+def await_archive(client: Client, timeout_s: float) -> None:
+    """Wait until the archive has every call that has been acknowledged so far, and is whole: see ``flush``.
+
+    It needs no Ray, because the leader's reports on the archive reach the client in the directory.
+    """
+    until_s, name = time.monotonic() + timeout_s, client.boot.name
+    if not client.boot.config.archive:
+        raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
+    slot, sleeper = client.call(Flush(), timeout_s=timeout_s), Sleeper()
+    while (report := archiving.best_report(client.directory.members)) is None or report.checked_slot < slot:
+        if report is not None and report.is_released:
+            return
+        if client.is_closed or (report is not None and report.fenced):
+            why = (report and report.fenced) or "It was stopped, or this process has left it."
+            raise OutcomeUnknown(f"The archive of {name!r} may lack what was acknowledged. {why}")
+        if time.monotonic() > until_s:
+            why = "There is no leader." if report is None else report.error or "The store is slow."
+            raise ArchiveUnavailable(f"The archive of {name!r} is still behind after {timeout_s:g} s. {why}")
+        sleeper.sleep(_LOOK_AGAIN_S / 5)
