@@ -35,10 +35,10 @@ import msgspec
 import ray
 
 from concoord_ray.api import module_handles
+from concoord_ray.api.actor_compatibility import check_methods, check_options
 from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
-from concoord_ray.api.porting import check_methods, check_options
 from concoord_ray.caller.attachment import Attachment, attachment_to, find_attachment, stand_in
 from concoord_ray.caller.reference_counting import Lifeline
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
@@ -48,10 +48,8 @@ from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.arguments import argument_texts, default_texts, differ
-from concoord_ray.pickling.resolving import package_of
-from concoord_ray.pickling.state import named
-from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
-from concoord_ray.pickling.versions import (
+from concoord_ray.pickling.class_resolution import package_of
+from concoord_ray.pickling.code_versions import (
     PYTHON,
     OtherPython,
     found_at,
@@ -61,6 +59,8 @@ from concoord_ray.pickling.versions import (
     replicable,
     version_of,
 )
+from concoord_ray.pickling.state import named
+from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
 from concoord_ray.protocol.commands import (
     OWN,
     About,

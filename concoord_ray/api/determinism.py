@@ -36,7 +36,7 @@ from types import CellType, CodeType, CoroutineType, FunctionType, ModuleType
 from typing import Any, Literal, NamedTuple
 
 from concoord_ray.errors import ConfigurationError, NotDeterministic
-from concoord_ray.pickling.versions import is_installed
+from concoord_ray.pickling.code_versions import is_installed
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.methods import functions, guard_of, static
 

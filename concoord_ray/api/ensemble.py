@@ -27,7 +27,7 @@ from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
-from concoord_ray.archive.standing import Wish
+from concoord_ray.archive.ownership import Wish
 from concoord_ray.caller.attachment import ask, ask_any, attachment_to, check_has_members, detach, stand_in
 from concoord_ray.client.listings import all_uses, list_all
 from concoord_ray.client.parts import in_each

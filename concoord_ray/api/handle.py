@@ -19,7 +19,7 @@ import ray
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.api.porting import HANDLE_ATTRIBUTES, check_options
+from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.caller.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
 from concoord_ray.caller.object_refs import start_for_ref
 from concoord_ray.caller.reference_counting import Lifeline
@@ -29,18 +29,18 @@ from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, TAKES, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
-from concoord_ray.client.keys import call_key, check_key
+from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.listings import KeyIterator
 from concoord_ray.client.parts import in_each
 from concoord_ray.cluster import records
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.sealed import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
-from concoord_ray.pickling.versions import pin
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, subscript_of
 from concoord_ray.protocol.lineage import are_related, lineage_of
-from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
 from concoord_ray.runtime.typed import Family

@@ -7,7 +7,7 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from concoord_ray.archive.standing import Reason
+from concoord_ray.archive.ownership import Reason
 from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.cluster import actors, archiving, placement, records
 from concoord_ray.cluster.placement import Layout, Observed
@@ -15,8 +15,8 @@ from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Quarantine
-from concoord_ray.protocol.results import ExecutorLoad
-from concoord_ray.ray_private.trial import untested_release
+from concoord_ray.protocol.executor_results import ExecutorLoad
+from concoord_ray.ray_private.self_test import untested_release
 from concoord_ray.roles.directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 

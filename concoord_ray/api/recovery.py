@@ -31,7 +31,7 @@ from concoord_ray.api.ensemble import Ensemble, check_name, flush, full_name, li
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.health import EnsembleStatus, MemberStatus, gather_status
 from concoord_ray.api.resizing import shut_down_error
-from concoord_ray.api.sources import backup_writer, checked_source, checked_time, read_source
+from concoord_ray.api.restore_sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import NO_STATE, RunInfo
 from concoord_ray.caller.attachment import attachment_to, check_has_members, detach
@@ -69,7 +69,7 @@ from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Rein
 from concoord_ray.protocol.families import home_of, split_name
 from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header

@@ -14,7 +14,7 @@ import msgspec
 import ray
 
 from concoord_ray.api.health import EnsembleStatus, gather_status
-from concoord_ray.archive.standing import Reason, holds_up_drain
+from concoord_ray.archive.ownership import Reason, holds_up_drain
 from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, environment, placement, records

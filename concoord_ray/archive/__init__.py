@@ -42,11 +42,11 @@ The rules:
 Calls never wait for the archive, so it is no lease: a run that is cut off from both the bucket and its successor goes
 on serving. Its generation is far below its successor's, so fencing tokens still tell them apart.
 
-**Between clusters**, the pure ``standing.next_step`` decides every start, recovery, hand-over and takeover.
+**Between clusters**, the pure ``ownership.next_step`` decides every start, recovery, hand-over and takeover.
 ``handover.observer`` finds out what it asks for, ``handover.controller`` takes the step, and ``handover.desired_state``
 has ``init``, ``take_over`` and ``shutdown`` record a wish and wait. An update goes like this:
 
-1. The new cluster gets the owner's secret through the bucket (``admission``), and becomes a guest. Its members start,
+1. The new cluster gets the owner's secret through the bucket (``joining``), and becomes a guest. Its members start,
    wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays never
    talk, so their versions may differ.
 2. The old cluster is drained. Its leader stops serving, so clients keep their unanswered calls, and writes a release

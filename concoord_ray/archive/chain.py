@@ -29,7 +29,7 @@ from concoord_ray.archive.timeline import ClockReading
 from concoord_ray.disk.files import file_pieces, parse_file
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.segments import Segment, encode_segment
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.thread_pool import ThreadPool

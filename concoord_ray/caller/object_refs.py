@@ -39,9 +39,9 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.values import check_ensemble, encode, family_keys
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import PLAIN, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.ray_private.worker import OwnRefs, is_worker, on_end
 
 logger = logging.getLogger(__name__)

@@ -14,8 +14,8 @@ from typing_extensions import override
 from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.pickling.values import encode_arguments, encode_class
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, current
 from concoord_ray.runtime.methods import method_flags, readonly

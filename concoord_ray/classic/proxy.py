@@ -32,13 +32,13 @@ from concoord_ray.client.block_context import before_acquire, current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager
 from concoord_ray.client.calls import TAKES, current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
-from concoord_ray.client.keys import call_key, check_key
+from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.listings import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
+from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
-from concoord_ray.pickling.versions import pin
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.directory import Directory
 from concoord_ray.runtime.introspection import text_of
 from concoord_ray.runtime.signatures import longest_wait_s

@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.events import Event
-from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import blocking, readonly

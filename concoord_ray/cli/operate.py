@@ -36,8 +36,8 @@ from concoord_ray.cluster.settings import config_of, parse, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import printable
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.protocol.reports import (
     MOST_BYTES,
     Deadlock,

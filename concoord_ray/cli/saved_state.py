@@ -14,7 +14,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-from concoord_ray.api import ensemble, recovery, sources
+from concoord_ray.api import ensemble, recovery, restore_sources
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.archive.contents import Contents, list_archives
 from concoord_ray.caller.ray_connection import connect
@@ -128,7 +128,7 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _recover(options: argparse.Namespace) -> int:
     """Recover the ensemble."""
     if options.source is not None:
-        sources.checked_source(options.source)
+        restore_sources.checked_source(options.source)
     connect(options.address)
     given = {name: getattr(options, name) for name in ("source", "at", "force", "storage", "archive")}
     with progress_bars() as progress:
@@ -157,7 +157,7 @@ def _add_restore(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 def _restore(options: argparse.Namespace) -> int:
     """Restore the object."""
     if options.source is not None:
-        sources.checked_source(options.source)
+        restore_sources.checked_source(options.source)
     connect(options.address)
     existing_plan(options.name)
     given = {name: getattr(options, name) for name in ("at", "to", "source")}

@@ -24,8 +24,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.protocol.owners import IN_TASK, BlockId
 
 #: Ended blocks pile up in a chain of tasks, and implicit ones over a family's keys. Only the innermost so many stay.
 _MOST_ENDED = 64

@@ -44,9 +44,9 @@ from concoord_ray.errors import (
     Quarantined,
     SessionExpired,
 )
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
-from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.runtime.signatures import seconds_of
 

@@ -8,7 +8,7 @@ import os
 import sys
 from types import FrameType
 
-from concoord_ray.protocol.owners import CallSite
+from concoord_ray.protocol.callers import CallSite
 
 #: The files whose frames lie between the user's line and a call: this package's, and that of ``ExitStack``.
 _BETWEEN = (__file__.rsplit(os.sep, 2)[0] + os.sep, contextlib.__file__)

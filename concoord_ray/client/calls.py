@@ -27,6 +27,7 @@ from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_text
 from concoord_ray.pickling.sealed import decode_result, seal_arguments
 from concoord_ray.pickling.values import encode_arguments, mentions_objects
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import (
     PLAIN,
     REFUSED,
@@ -44,7 +45,6 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.deliveries import receipt_of
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.owners import IN_TASK
 from concoord_ray.roles.wire import Result
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.

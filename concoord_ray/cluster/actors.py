@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from concoord_ray.archive.link import Successor
     from concoord_ray.client.gateway import GatewayRole
     from concoord_ray.logs import LogExcerpt, LogPosition
-    from concoord_ray.protocol.saved import SavedState
+    from concoord_ray.protocol.saved_state import SavedState
     from concoord_ray.roles.acceptor import AcceptorRole
     from concoord_ray.roles.registry import RegistryRole
     from concoord_ray.roles.replica import ReplicaRole
@@ -368,7 +368,7 @@ class RoleActor:
         from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
-        from concoord_ray.roles.precedence import take_precedence  # noqa: PLC0415
+        from concoord_ray.roles.process_priority import take_precedence  # noqa: PLC0415
 
         take_precedence()
         CONSOLE.take_over()
@@ -495,7 +495,7 @@ class RoleActor:
 
     async def retire_data(self) -> None:
         """Set aside the data that former members with this role left on this node, so that a restart ignores them."""
-        from concoord_ray.disk.durable import retire_data  # noqa: PLC0415  # It would slow every first call.
+        from concoord_ray.disk.acceptor_storage import retire_data  # noqa: PLC0415  # It would slow every first call.
 
         boot = self._boot
         run = await asyncio.to_thread(records.find_run, Plan.of(boot))
@@ -513,7 +513,7 @@ class RoleActor:
 
 def _try_ray() -> None:
     """Record what does not work with this version of Ray, for ``init`` and ``status``."""
-    from concoord_ray.ray_private.trial import find_losses  # noqa: PLC0415  # It would slow every first call.
+    from concoord_ray.ray_private.self_test import find_losses  # noqa: PLC0415  # It would slow every first call.
 
     losses = find_losses(look_for_autoscaler)
     for loss in [each for each in losses if each not in records.find_losses()]:

@@ -1,6 +1,6 @@
 """Ask a run's replicas how far they have written to the archive, or tell them to release it.
 
-``archive.standing`` decides when, and the rules for the archive are in ``archive``.
+``archive.ownership`` decides when, and the rules for the archive are in ``archive``.
 """
 
 from __future__ import annotations

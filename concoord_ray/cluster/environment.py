@@ -26,7 +26,7 @@ from concoord_ray.cluster import actors
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.cluster.records import NAMESPACE, Plan, find_current
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.pickling.versions import required_packages
+from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
 
 _PACKAGE = Path(__file__).parents[1]

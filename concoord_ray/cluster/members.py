@@ -27,7 +27,7 @@ from concoord_ray.errors import (
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
 from concoord_ray.roles.directory import MemberReport
 

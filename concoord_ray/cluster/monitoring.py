@@ -20,7 +20,7 @@ from concoord_ray.cluster import records
 from concoord_ray.cluster.records import LoggedEvent, Plan, Starved
 from concoord_ray.roles.directory import Boot, MemberReport
 from concoord_ray.roles.metrics import Meter, Metric, event_logger
-from concoord_ray.roles.precedence import CpuWaits
+from concoord_ray.roles.process_priority import CpuWaits
 
 logger = logging.getLogger(__name__)
 

@@ -39,7 +39,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, STAYS_ON_HEAD, EventKind, Meter, log_event
-from concoord_ray.roles.precedence import take_precedence
+from concoord_ray.roles.process_priority import take_precedence
 
 logger = logging.getLogger(__name__)
 

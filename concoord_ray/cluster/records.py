@@ -45,7 +45,7 @@ from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.directory import Boot, Directory, MemberReport
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.standing import Place
+    from concoord_ray.archive.ownership import Place
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
@@ -222,7 +222,7 @@ class Run(msgspec.Struct, frozen=True):
         """The cluster's place towards the archive; None without one. A run is ``STARTING`` until it is the owner."""
         if not self.encoded_place:
             return None
-        from concoord_ray.archive.standing import Place  # noqa: PLC0415
+        from concoord_ray.archive.ownership import Place  # noqa: PLC0415
 
         return msgspec.msgpack.decode(self.encoded_place, type=Place)
 
@@ -525,12 +525,12 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
 
 
 def find_losses() -> list[str]:
-    """Return what no longer holds with this cluster's Ray, as a registry has last found (``ray_private.trial``)."""
+    """Return what no longer holds with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
     return msgspec.msgpack.decode(records().get("losses") or msgspec.msgpack.encode([]), type=list[str])
 
 
 def set_losses(losses: list[str]) -> None:
-    """Record the result of ``ray_private.trial``."""
+    """Record the result of ``ray_private.self_test``."""
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
 
 

@@ -49,7 +49,7 @@ from concoord_ray.cluster.actors import alive_nodes, can_hold_members
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
-from concoord_ray.disk.durable import Manifest, Votes, read_votes
+from concoord_ray.disk.acceptor_storage import Manifest, Votes, read_votes
 from concoord_ray.disk.files import (
     HAS_BEGUN,
     OtherFormat,
@@ -68,7 +68,7 @@ from concoord_ray.disk.scratch import scratch_of
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, position_of
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.ray_private.cluster import session_directory
 from concoord_ray.roles.directory import Boot, MemberReport
 

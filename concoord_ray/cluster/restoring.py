@@ -21,7 +21,7 @@ from concoord_ray.cluster.records import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, Quarantined
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListMissingCode, Resume
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 
 if TYPE_CHECKING:
     from concoord_ray.client.client import Client

@@ -25,7 +25,7 @@ from concoord_ray.disk.files import (
     sync_directory,
 )
 from concoord_ray.errors import StorageCorrupt
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.segments import Segment, decode_segments, encode_segment
 
 logger = logging.getLogger(__name__)

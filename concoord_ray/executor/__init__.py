@@ -7,7 +7,7 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 
 **A method that crashes or hangs** is handled like this:
 
-1. Before user code runs, the executor writes slot, entry and object to shared memory (``protocol.marker``).
+1. Before user code runs, the executor writes slot, entry and object to shared memory (``protocol.execution_marker``).
 2. It dies twice in one place, or its marker stands still for ``method_timeout_s``, or it takes too much memory
    (``roles.memory``). ``roles.supervisor`` wakes the standby, replays the log up to that slot, and waits.
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
@@ -32,7 +32,7 @@ The supervisor rolls back to that call, and goes on from step 3.
    that depends on no other call.
 2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
    (``patches``). A replacement answers from the current call; imports, log lines and other threads get the real
-   function (``askers``).
+   function (``sandbox_scope``).
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
    ``on_user_code``, that seeds them before each piece of user code. The core itself patches nothing.
 """

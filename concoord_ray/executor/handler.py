@@ -16,7 +16,8 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import OUTSIDE_LOG, Verdict, decode_batch
-from concoord_ray.protocol.jobs import (
+from concoord_ray.protocol.execution_marker import MARKER, mark
+from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,
     Execute,
     Executed,
@@ -28,7 +29,6 @@ from concoord_ray.protocol.jobs import (
     Save,
     Saved,
 )
-from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.introspection import text_of

@@ -28,7 +28,8 @@ from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.net.frames import FrameParser, Payload, frames
 from concoord_ray.protocol.commands import encode_message
-from concoord_ray.protocol.jobs import (
+from concoord_ray.protocol.execution_marker import MARKER, SIZE_BYTES
+from concoord_ray.protocol.executor_messages import (
     READ_BYTES,
     Execute,
     ExecutorRequest,
@@ -37,7 +38,6 @@ from concoord_ray.protocol.jobs import (
     Forked,
     Save,
 )
-from concoord_ray.protocol.marker import MARKER, SIZE_BYTES
 
 #: Snapshots have a lower priority than calls.
 _NICENESS = 5

@@ -1,7 +1,7 @@
 """The sandbox, in which ordinary Python takes its time and its random numbers from the log.
 
-Inside ``with SANDBOX:`` the functions of ``clocks`` and ``chance`` are replaced. An executor stays inside for its whole
-life. A local ensemble enters for each slot and each read, and leaves the test's process as it found it.
+Inside ``with SANDBOX:`` the functions of ``clocks`` and ``randomness`` are replaced. An executor stays inside for its
+whole life. A local ensemble enters for each slot and each read, and leaves the test's process as it found it.
 
 The model is the sandbox of Temporal's TypeScript workflows. It is no defence against hostile code.
 """
@@ -16,11 +16,18 @@ from collections.abc import Callable, Iterable
 from types import BuiltinFunctionType
 from typing import Any
 
-from concoord_ray.executor.askers import Inside, sandboxed_call
-from concoord_ray.executor.chance import CHANCE_FUNCTIONS, SEEDINGS, Seeding, chance_patches, draws_of, redirect_drawing
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
 from concoord_ray.executor.patches import Assignment, Patch, Redirect
-from concoord_ray.pickling.generators import OF_RANDOM, kind_of, share, well_known
+from concoord_ray.executor.randomness import (
+    CHANCE_FUNCTIONS,
+    SEEDINGS,
+    Seeding,
+    chance_patches,
+    draws_of,
+    redirect_drawing,
+)
+from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
+from concoord_ray.pickling.random_generators import OF_RANDOM, kind_of, share, well_known
 from concoord_ray.runtime.context import CallContext
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.

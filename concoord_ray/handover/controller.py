@@ -1,4 +1,4 @@
-"""Take the steps that ``archive.standing`` chooses for a cluster with an archive.
+"""Take the steps that ``archive.ownership`` chooses for a cluster with an archive.
 
 The process that calls ``init`` or ``recover`` takes the first ones, so that it gets their errors: it begins the first
 run and, if that may claim, makes it the owner. Then the **liaison** goes on, an actor on the head node that outlives
@@ -23,10 +23,10 @@ import msgspec
 import ray
 from msgspec.structs import replace
 
-from concoord_ray.archive import standing
+from concoord_ray.archive import ownership
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind, Successor
-from concoord_ray.archive.standing import (
+from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
     ClaimAfter,
@@ -59,11 +59,11 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.generations import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import EventKind, log_event
-from concoord_ray.roles.precedence import take_precedence
+from concoord_ray.roles.process_priority import take_precedence
 
 logger = logging.getLogger(__name__)
 
@@ -204,7 +204,7 @@ def _generation(step: Begin, *known: int) -> int:
 
 
 def _placed(run: Run, place: Place, step: Begin, last: ChainLink | None) -> Run:
-    return run.at(standing.begun(place, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
+    return run.at(ownership.begun(place, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
 
 
 def _plan_of(
@@ -244,7 +244,7 @@ def _plan_of(
 
 def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:
     """Ask a link's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
-    from concoord_ray.archive.admission import Applicant  # noqa: PLC0415  # Its ciphers would slow every start.
+    from concoord_ray.archive.joining import Applicant  # noqa: PLC0415  # Its ciphers would slow every start.
 
     timeout_s = _COPY_TIMEOUT_S if _has_other_url(link, url) else _ANSWER_TIMEOUT_S
     applicant, until_s = Applicant(chain.bucket, link.owner.run_id), time.monotonic() + timeout_s
@@ -269,7 +269,7 @@ def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:
 
 def _ask_for_hand_over(chain: Chain, look: Look, successor: Successor) -> float:
     """Write the request, and return when to write it again."""
-    from concoord_ray.archive.admission import ask_for_hand_over  # noqa: PLC0415
+    from concoord_ray.archive.joining import ask_for_hand_over  # noqa: PLC0415
 
     assert look.last is not None
     ask_for_hand_over(chain.bucket, look.last.owner.run_id, successor)
@@ -277,7 +277,7 @@ def _ask_for_hand_over(chain: Chain, look: Look, successor: Successor) -> float:
 
 
 def _withdraw_request(chain: Chain) -> None:
-    from concoord_ray.archive.admission import withdraw_request  # noqa: PLC0415
+    from concoord_ray.archive.joining import withdraw_request  # noqa: PLC0415
 
     withdraw_request(chain.bucket)
 
@@ -361,13 +361,13 @@ class Liaison:
                 successor = self._offer(run, look) if look.can_call_owner else Successor(place.cluster)
                 self._ask_at_s = _ask_for_hand_over(self._lookout.chain, look, successor)
             return _HURRIED_S
-        if owner := standing.owner_to_join(place, step, look):
+        if owner := ownership.owner_to_join(place, step, look):
             self._announce(owner)
         if isinstance(step, Begin):
             self._begin(run, step, look)
         elif isinstance(step, End):
             self._end(run, look)
-        elif records.change_place(run, standing.after(place, step)):
+        elif records.change_place(run, ownership.after(place, step)):
             return self._perform(run, step, look, until_s)
         return 0.0
 
@@ -412,7 +412,7 @@ class Liaison:
 
     def _serve_guests(self, run: Run) -> None:
         """As the owner, answer requests for the secret, and find those for a hand-over."""
-        from concoord_ray.archive.admission import Doorkeeper  # noqa: PLC0415
+        from concoord_ray.archive.joining import Doorkeeper  # noqa: PLC0415
 
         plan, lookout = run.plan, self._lookout
         if not run.is_owner or time.monotonic() < self._serve_at_s:
@@ -426,13 +426,13 @@ class Liaison:
 
     def _announce(self, owner: str) -> None:
         """Tell a run that this cluster is about to start a guest, so that a shutdown there can wait for it."""
-        from concoord_ray.archive.admission import offer  # noqa: PLC0415
+        from concoord_ray.archive.joining import offer  # noqa: PLC0415
 
         offer(self._lookout.chain.bucket, owner, Successor(self._plan.first_run_id))
 
     def _offer(self, run: Run, look: Look) -> Successor:
         """Start the guest's members, and tell the owner where they are, unless that was done just now."""
-        from concoord_ray.archive.admission import offer  # noqa: PLC0415
+        from concoord_ray.archive.joining import offer  # noqa: PLC0415
 
         assert look.last is not None
         plan, owner, known = run.plan, look.last.owner.run_id, self._offered

@@ -10,8 +10,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from concoord_ray.archive import standing
-from concoord_ray.archive.standing import Place, Reason, Source, Wish
+from concoord_ray.archive import ownership
+from concoord_ray.archive.ownership import Place, Reason, Source, Wish
 from concoord_ray.caller.attachment import detach
 from concoord_ray.cluster import actors, archiving, members, records
 from concoord_ray.cluster.records import Phase, Plan, Run
@@ -37,11 +37,11 @@ def _change_wish(plan: Plan, change: Callable[[Place, str], Wish]) -> Wish:
 @contextlib.contextmanager
 def _requesting(plan: Plan, wish: Wish | None) -> Iterator[None]:
     """Record a user's request, and withdraw it if the block raises."""
-    earlier = _change_wish(plan, partial(standing.requested, wish=wish))
+    earlier = _change_wish(plan, partial(ownership.requested, wish=wish))
     try:
         yield
     except BaseException:
-        _change_wish(plan, lambda place, _: standing.withdrawn(place, wish, earlier))
+        _change_wish(plan, lambda place, _: ownership.withdrawn(place, wish, earlier))
         raise
 
 
@@ -86,7 +86,7 @@ def _await_settled(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bo
         elif not is_woken:
             controller.wake_liaison(run.plan)
             is_woken = True
-        elif standing.is_fulfilled(run.place, run.waits_for, wish) and _serves(run, until_s, must_write=is_ours):
+        elif ownership.is_fulfilled(run.place, run.waits_for, wish) and _serves(run, until_s, must_write=is_ours):
             return run.plan
         if time.monotonic() > until_s:
             raise _unsettled(run, must_own=wish is Wish.OWN)

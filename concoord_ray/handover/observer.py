@@ -1,4 +1,4 @@
-"""Find out what ``archive.standing`` needs to know, from the bucket, the network, the disks and Ray."""
+"""Find out what ``archive.ownership`` needs to know, from the bucket, the network, the disks and Ray."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Successor
-from concoord_ray.archive.standing import Reason, Seen, Wish, Writing
+from concoord_ray.archive.ownership import Reason, Seen, Wish, Writing
 from concoord_ray.caller.attachment import attachment_to, cluster_label
 from concoord_ray.client.listings import all_uses
 from concoord_ray.cluster import archiving, records
@@ -30,7 +30,7 @@ from concoord_ray.roles.directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.admission import Doorkeeper
+    from concoord_ray.archive.joining import Doorkeeper
     from concoord_ray.cluster.directory_watch import DirectoryWatch
 
 #: How many objects, and holders of each, are looked at; and how many holders a message names.
@@ -51,7 +51,7 @@ def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | No
 
 
 def _find_offers(plan: Plan) -> list[Successor]:
-    from concoord_ray.archive.admission import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
+    from concoord_ray.archive.joining import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
 
     return find_offers(archiving.chain_of(plan).bucket, plan.run_id)
 

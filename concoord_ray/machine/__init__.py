@@ -4,7 +4,7 @@ Each module imports only from those below it:
 
 - ``state_machine``: executes slots, and passes each command to its handler.
 - ``reads``: answers reads, which do not enter the log.
-- ``keyed_calls``: executes a call with an idempotency key once.
+- ``idempotent_calls``: executes a call with an idempotency key once.
 - ``families``: creates the objects for the keys that a command needs.
 - ``lifecycle``: creates, upgrades and deletes objects.
 - ``quarantine``: applies the verdicts on faulty user code.

@@ -33,6 +33,7 @@ from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     FIRST_EDITION,
@@ -50,12 +51,11 @@ from concoord_ray.protocol.commands import (
     ReplyDigests,
     Verdict,
 )
+from concoord_ray.protocol.execution_marker import MARKER, mark
+from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.protocol.families import IDLE_TTL
-from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.reports import TimerFailure
-from concoord_ray.protocol.results import Applied, Expiry
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.runtime.introspection import identity
@@ -64,7 +64,7 @@ from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Group, InboundReferences, TableEffects, object_id_of
-from concoord_ray.store.keys import UsedKey, WaitingKey
+from concoord_ray.store.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 

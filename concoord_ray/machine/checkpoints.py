@@ -12,8 +12,8 @@ from __future__ import annotations
 from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.pickling.comparing import Sampler
 from concoord_ray.protocol.commands import FaultKind
-from concoord_ray.protocol.marker import mark
-from concoord_ray.protocol.results import DigestReport, ObjectDigest
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import DigestReport, ObjectDigest
 
 #: The time from a call to the comparison of its object. All calls in this time share one comparison.
 _DELAY_NS = 1_000_000_000

@@ -23,8 +23,8 @@ from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import Quarantines
 from concoord_ray.protocol.commands import Command, Create, FaultKind
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.families import FamilyKey, keyed_name
-from concoord_ray.protocol.marker import mark
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.store.groups import Record
 from concoord_ray.store.sessions import Answer, Session

@@ -19,11 +19,11 @@ from msgspec.structs import replace
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
 from concoord_ray.protocol.commands import Call
-from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Frozen, Group, KeptRelease, Record, Suspension, object_id_of
-from concoord_ray.store.keys import UsedKey
+from concoord_ray.store.idempotency_keys import UsedKey
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import value
 

@@ -38,8 +38,8 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     Verdict,
 )
+from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.families import split_name
-from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.store.groups import Record, object_id_of
 from concoord_ray.store.sessions import Answer, Session

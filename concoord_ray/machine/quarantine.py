@@ -51,9 +51,9 @@ from concoord_ray.protocol.commands import (
     encode_message,
     has_raised,
 )
+from concoord_ray.protocol.execution_marker import MARKER, mark
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.families import split_name
-from concoord_ray.protocol.marker import MARKER, mark
-from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.introspection import summary_of
 from concoord_ray.store.groups import Record, object_id_of
 from concoord_ray.store.sessions import Answer

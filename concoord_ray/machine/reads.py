@@ -20,12 +20,12 @@ from concoord_ray.protocol.commands import (
     Lookup,
     encode_message,
 )
-from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Primitive
+from concoord_ray.store.holders_and_waiters import in_use, page_in_use, uses, wait_graph
 from concoord_ray.store.sessions import Answer
 from concoord_ray.store.table import no_such, no_such_id, refuse, value
-from concoord_ray.store.uses import in_use, page_in_use, uses, wait_graph
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:

@@ -28,8 +28,8 @@ from concoord_ray.machine.state import ReplicatedState, StoredState, TargetKey
 from concoord_ray.pickling.state import raised_in, without_collections
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, FaultKind, ObjectInfo, Verdict, encode_message
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.families import keyed_name
-from concoord_ray.protocol.marker import mark
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import (
     SnapshotFailed,

@@ -18,14 +18,14 @@ import msgspec
 
 from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import FIRST_EDITION, Batch, HandleRef, Outcome, Verdict
 from concoord_ray.protocol.intervals import Intervals, Ranges
-from concoord_ray.protocol.owners import Scope
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.families import Rounds
 from concoord_ray.store.groups import Group, InboundReferences, Stub
-from concoord_ray.store.keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
+from concoord_ray.store.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
 from concoord_ray.store.table import ObjectTable
 

@@ -29,14 +29,15 @@ from concoord_ray.machine.calls import Calls, as_reply
 from concoord_ray.machine.checkpoints import begin_anew, checkpoint
 from concoord_ray.machine.families import Families
 from concoord_ray.machine.freezing import freeze, keep_release
+from concoord_ray.machine.idempotent_calls import KeyedCalls
 from concoord_ray.machine.idle_keys import IdleKeys
-from concoord_ray.machine.keyed_calls import KeyedCalls
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
 from concoord_ray.machine.reads import answer_read, uses_of_session
 from concoord_ray.machine.state import ReplicatedState
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.clocks import TICK_NS, Clocks
 from concoord_ray.protocol.commands import (
@@ -78,11 +79,10 @@ from concoord_ray.protocol.commands import (
     decode_command,
     decode_large_command,
 )
+from concoord_ray.protocol.execution_marker import MARKER, Marker
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.generations import LOST_TOKENS, token_floor
-from concoord_ray.protocol.marker import MARKER, Marker
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.owners import Owner
-from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack

@@ -19,8 +19,8 @@ from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import extension_s
+from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import SECOND_EDITION
-from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 

@@ -1,7 +1,7 @@
 """Locks, conditions and elections. The locks and the condition have the methods of those in ``threading``.
 
 All of them serve their calls first come, first served. A lock is released when its holder's process or Ray task ends.
-The holder is a *caller*: one thread or asyncio task, within one process and Ray task (``protocol.owners``).
+The holder is a *caller*: one thread or asyncio task, within one process and Ray task (``protocol.callers``).
 
 A holder that was paused may lose its lock without noticing, and then continue to write. So each grant has a fencing
 token. Pass the token to the resource that the lock protects, and have the resource refuse older tokens.
@@ -49,8 +49,8 @@ from concoord_ray.objects.bases import (
     ignoring_command,
 )
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import FIRST_EDITION, SECOND_EDITION, WaitLoop
-from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Primitive, Waiter, current

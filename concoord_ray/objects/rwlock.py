@@ -23,8 +23,8 @@ from concoord_ray.objects.bases import (
     ShippedPrimitive,
 )
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import SECOND_EDITION
-from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current

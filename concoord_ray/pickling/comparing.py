@@ -33,11 +33,11 @@ from typing import Any
 import cloudpickle
 from typing_extensions import override
 
-from concoord_ray.pickling import generators
+from concoord_ray.pickling import random_generators
 from concoord_ray.pickling.cloudpickle_private import slot_names
+from concoord_ray.pickling.code_versions import goes_by_value, name_of
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
 from concoord_ray.pickling.libraries import READERS, SAMPLE_READERS, Items, counts_as
-from concoord_ray.pickling.versions import goes_by_value, name_of
 from concoord_ray.runtime.introspection import identity, summary_of, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
 
@@ -77,7 +77,7 @@ class _ContentWalk(Walk):
             return [value.__name__]
         if issubclass(cls, enum.Enum):
             return [value._name_ or value._value_]
-        if cls.__name__ in generators.TYPE_NAMES and (place := generators.place_of(value)):
+        if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
             return [place]
         if identity(cls) not in self._readers:
             self._readers[identity(cls)] = _reader_of(counts_as(cls), self._readers_by_name)

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 import cloudpickle
 from typing_extensions import override
 
-from concoord_ray.pickling import generators
+from concoord_ray.pickling import random_generators
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.introspection import identity, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -268,7 +268,7 @@ class Walk:
                 return [value.__name__]
             if issubclass(cls, enum.Enum):
                 return [value._name_ or value._value_]
-            if cls.__name__ in generators.TYPE_NAMES and (place := generators.place_of(value)):
+            if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
                 return [place]
             if kind.base in _ARRAYS:
                 items = _ARRAYS[kind.base](value)

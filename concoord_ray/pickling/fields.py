@@ -1,4 +1,4 @@
-"""Convert values between two versions of a class that have different fields (see ``versions.fields_of``).
+"""Convert values between two versions of a class that have different fields (see ``code_versions.fields_of``).
 
 Say that release 2 of a program adds ``region: str = "eu"`` to ``Key``. The new ``Key("tea")`` then converts to the old
 class, and back. The new ``Key("tea", "us")`` does not convert, because the result would equal ``Key("tea")``.
@@ -10,7 +10,7 @@ import dataclasses
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from concoord_ray.pickling.versions import fields_of, sent_version
+from concoord_ray.pickling.code_versions import fields_of, sent_version
 
 _known: WeakKeyDictionary[type, tuple[str, ...]] = WeakKeyDictionary()
 

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
-from concoord_ray.pickling.versions import CommandCache, LruCache
+from concoord_ray.pickling.code_versions import CommandCache, LruCache
 from concoord_ray.runtime.introspection import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.

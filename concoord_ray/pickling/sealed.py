@@ -26,8 +26,9 @@ from weakref import WeakValueDictionary
 from typing_extensions import override
 
 from concoord_ray.errors import UnreadableValue
+from concoord_ray.pickling.class_resolution import ClassTable, Resolve
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, pickled_name
-from concoord_ray.pickling.resolving import ClassTable, Resolve
+from concoord_ray.pickling.code_versions import PYTHON, OtherPython, Version
 from concoord_ray.pickling.values import (
     Makers,
     Objects,
@@ -39,9 +40,8 @@ from concoord_ray.pickling.values import (
     encode,
     why_unreadable,
 )
-from concoord_ray.pickling.versions import PYTHON, OtherPython, Version
-from concoord_ray.protocol.carried import CARRIED, Closed, carried
 from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
+from concoord_ray.protocol.payloads import CARRIED, Closed, carried
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.introspection import identity

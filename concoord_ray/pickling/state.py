@@ -23,11 +23,11 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from concoord_ray.pickling.aliasing import Memories, reducers
+from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, slot_names
-from concoord_ray.pickling.resolving import ClassTable
-from concoord_ray.pickling.shared_memory import Memories, reducers
+from concoord_ray.pickling.code_versions import Version, fields_of, sent_version
 from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
-from concoord_ray.pickling.versions import Version, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed

@@ -4,7 +4,8 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 
 - Code that is **not installed** is sent by value, and so is the rest of its top-level package. An ensemble outlives its
   drivers, so it cannot import modules that only they have.
-- A class is sent with its **version** (see ``versions``). On a replica, ``resolving`` decides which class to use.
+- A class is sent with its **version** (see ``code_versions``). On a replica, ``class_resolution`` decides which class
+  to use.
 - A function is sent with its **source lines**, for tracebacks (see ``tracebacks``).
 - This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
@@ -35,7 +36,8 @@ import cloudpickle
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling import generators
+from concoord_ray.pickling import random_generators
+from concoord_ray.pickling.aliasing import reduce_cell, set_attributes, with_attributes
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
     ConvertingUnpickler,
@@ -52,11 +54,7 @@ from concoord_ray.pickling.cloudpickle_private import (
     with_bytecode,
     with_own_cells,
 )
-from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
-from concoord_ray.pickling.fields import as_instance_of, known_fields
-from concoord_ray.pickling.shared_memory import reduce_cell, set_attributes, with_attributes
-from concoord_ray.pickling.tracebacks import has_source, with_source
-from concoord_ray.pickling.versions import (
+from concoord_ray.pickling.code_versions import (
     HAS_LAZY_ANNOTATIONS,
     OF_ANNOTATIONS,
     CommandCache,
@@ -76,10 +74,13 @@ from concoord_ray.pickling.versions import (
     version_of,
     where_used,
 )
-from concoord_ray.protocol.carried import Closed
+from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
+from concoord_ray.pickling.fields import as_instance_of, known_fields
+from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.families import FamilyKey
+from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.introspection import annotations_of, identity, text_of
 from concoord_ray.runtime.methods import without_additions
@@ -193,8 +194,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             if obj in (sys.stdout, sys.stderr):
                 return NotImplemented
             raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
-        if kind.__name__ in generators.TYPE_NAMES:
-            place = generators.place_of(obj)
+        if kind.__name__ in random_generators.TYPE_NAMES:
+            place = random_generators.place_of(obj)
             return NotImplemented if place is None else (resolve_name, (place,))
         if kind is SystemRandom:  # It refuses to be pickled, and ``from secrets import choice`` refers to one.
             return kind, (), vars(obj), None, None, set_attributes

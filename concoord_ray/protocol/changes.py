@@ -1,4 +1,4 @@
-"""The changes of a watched object, and the iterator over them. ``objects.history`` records the changes."""
+"""The changes of a watched object, and the iterator over them. ``objects.watch_history`` records the changes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from concoord_ray.protocol.carried import carries
+from concoord_ray.protocol.payloads import carries
 from concoord_ray.protocol.tags import stored
 
 K = TypeVar("K")

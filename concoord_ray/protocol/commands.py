@@ -18,9 +18,9 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from concoord_ray.paxos.messages import Member, is_stop_sign
+from concoord_ray.protocol.callers import BlockId, CallSite
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.families import FamilyKey
-from concoord_ray.protocol.owners import BlockId, CallSite
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.

@@ -7,7 +7,7 @@ from typing import Any, Generic
 
 from typing_extensions import TypeVar
 
-from concoord_ray.protocol.carried import carries
+from concoord_ray.protocol.payloads import carries
 from concoord_ray.protocol.tags import stored
 
 T_co = TypeVar("T_co", covariant=True, default=Any)

@@ -24,7 +24,7 @@ from weakref import ref
 import ray
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.ray_private import find, signs_of_change
 
 logger = logging.getLogger(__name__)

@@ -22,7 +22,7 @@ from queue import Empty, SimpleQueue
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.disk.durable import DurableStorage, Manifest, Stored, set_aside
+from concoord_ray.disk.acceptor_storage import DurableStorage, Manifest, Stored, set_aside
 from concoord_ray.disk.files import open_furthest
 from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError

@@ -31,7 +31,7 @@ from concoord_ray.roles.directory import ArchiveReport, Boot, MemberReport, Move
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
 from concoord_ray.roles.participant import Participant
 from concoord_ray.serving.service import Service
-from concoord_ray.serving.transfer import Snapshot
+from concoord_ray.serving.snapshot_transfer import Snapshot
 
 #: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
 _PRUNE_INTERVAL_S = 3600.0

@@ -22,7 +22,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, position_of
 from concoord_ray.protocol.commands import Quarantine
-from concoord_ray.protocol.results import Divergence, ExecutorLoad
+from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad
 
 _LATE_S = 10.0
 

@@ -22,11 +22,11 @@ from concoord_ray.config import LARGEST_FRAME_BYTES
 from concoord_ray.disk.console import CONSOLE
 from concoord_ray.net.frames import Attached, FrameParser, cut, frames
 from concoord_ray.protocol.commands import LARGE_BYTES, encode_message
-from concoord_ray.protocol.jobs import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
-from concoord_ray.protocol.marker import SIZE_BYTES, Position, position_in
+from concoord_ray.protocol.execution_marker import SIZE_BYTES, Position, position_in
+from concoord_ray.protocol.executor_messages import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.memory import MemoryUse, memory_use
-from concoord_ray.roles.precedence import make_expendable
+from concoord_ray.roles.process_priority import make_expendable
 
 #: The executor's program. It takes over the replica's ``sys.path``, to find this package and the users' libraries.
 _PROGRAM = (
@@ -195,7 +195,7 @@ class ExecutorProcess:
 
 
 def _marker_file() -> int:
-    """Create an anonymous file for an executor's marker (``protocol.marker``), and return its descriptor.
+    """Create an anonymous file for an executor's marker (``protocol.execution_marker``), and return its descriptor.
 
     If the executor crashes, ``faulthandler`` writes its report after the marker.
     """

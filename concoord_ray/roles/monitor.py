@@ -24,8 +24,8 @@ from concoord_ray.protocol.commands import (
     decode_batch,
     decode_command,
 )
+from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.protocol.messages import Busy, Reply
-from concoord_ray.protocol.results import Applied, Expiry
 from concoord_ray.roles import metrics
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.memory import MemoryUse

@@ -36,8 +36,8 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import NOOP, Reading, Verdict
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
-from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.archiver import Archiver
 from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
@@ -55,7 +55,7 @@ from concoord_ray.roles.stored_log import StoredLog
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.serving.service import Service, ToClient
-from concoord_ray.serving.transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
+from concoord_ray.serving.snapshot_transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 
 logger = logging.getLogger(__name__)
 
@@ -634,7 +634,7 @@ class SnapshotStore:
     The methods run on the loop, which never waits for the disk.
 
     A restarted replica begins from the newest snapshot, and the log below it may be dropped.
-    ``serving.transfer.SnapshotSchedule`` decides when one is due; this class writes it.
+    ``serving.snapshot_transfer.SnapshotSchedule`` decides when one is due; this class writes it.
 
     Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
     ends if a write fails, because the disk is full for example. Without ``storage=`` calls go on if the disk is full or

@@ -11,8 +11,8 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field
 
 from concoord_ray.protocol.commands import FaultKind
-from concoord_ray.protocol.marker import Position
-from concoord_ray.protocol.results import ExecutorLoad, MethodTime
+from concoord_ray.protocol.execution_marker import Position
+from concoord_ray.protocol.executor_results import ExecutorLoad, MethodTime
 
 #: The log covers the last ``_PERIODS`` periods, of which the newest is not yet complete.
 _PERIOD_S = 5.0

@@ -15,7 +15,7 @@ from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.roles.directory import Boot
-from concoord_ray.serving.transfer import SnapshotSchedule
+from concoord_ray.serving.snapshot_transfer import SnapshotSchedule
 
 logger = logging.getLogger(__name__)
 

@@ -33,7 +33,8 @@ from concoord_ray.protocol.commands import (
     decode_outline,
     has_raised,
 )
-from concoord_ray.protocol.jobs import (
+from concoord_ray.protocol.execution_marker import Position
+from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,
     Execute,
     Executed,
@@ -46,16 +47,15 @@ from concoord_ray.protocol.jobs import (
     Save,
     Saved,
 )
-from concoord_ray.protocol.marker import Position
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.results import Applied
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.memory import MemoryGrowth, MemoryUse
 from concoord_ray.roles.participant import FailStop
 from concoord_ray.roles.slow_log import SlowLog
-from concoord_ray.serving.transfer import Snapshot
+from concoord_ray.serving.snapshot_transfer import Snapshot
 
 logger = logging.getLogger(__name__)
 

@@ -29,6 +29,7 @@ from concoord_ray.paxos.messages import (
     TakeOver,
 )
 from concoord_ray.protocol.commands import LARGE_BYTES, Outcome, Verdict
+from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.messages import (
     Burst,
     Busy,
@@ -43,7 +44,6 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
-from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
 from concoord_ray.roles.directory import AskDirectory, Directory, Moved, Report
 
 

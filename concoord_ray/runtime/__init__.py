@@ -11,5 +11,5 @@
 
 Every duration is measured in this **ensemble time**. Wall time is only a label, which may jump either way
 (``protocol.clocks``). ``roles.monitor`` reports a jump, and the archive records it (``archive.timeline``), so that
-``archive.moments`` finds the one state of a moment or refuses.
+``archive.point_in_time`` finds the one state of a moment or refuses.
 """

@@ -20,10 +20,10 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from typing_extensions import override
 
+from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.families import key_of
-from concoord_ray.protocol.owners import Owner, Scope
 from concoord_ray.protocol.tags import stored
 
 #: The ``CallContext.stage`` in which values are unpickled.

@@ -1,6 +1,6 @@
 """Report who holds one primitive, who waits for it, and for how long, to find out why a job is stuck.
 
-``store.uses`` does the same for all objects of the ensemble.
+``store.holders_and_waiters`` does the same for all objects of the ensemble.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain
 
-from concoord_ray.protocol.owners import CallSite
+from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.runtime.context import Held, Primitive, Waiter, current
 

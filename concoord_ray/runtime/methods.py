@@ -171,7 +171,7 @@ def stores(**shapes: Shape) -> Callable[[_C], _C]:
     """Declare the parameters whose values a shipped class only stores, in all its methods that have them.
 
     The class gets these values sealed (see ``pickling.sealed``). It must return them through ``for_reader``, or inside
-    a record of ``protocol.carried``, and look at them only through ``opened``.
+    a record of ``protocol.payloads``, and look at them only through ``opened``.
     """
 
     def declare(cls: _C) -> _C:

@@ -8,7 +8,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
 from concoord_ray.runtime.methods import completed

@@ -2,8 +2,8 @@
 
 A follower that executes no faster than the leader would keep its lag for ever. It has two remedies:
 
-- **It skips ahead** to another replica's snapshot (``transfer``), once it lags by clearly more than a snapshot takes.
-  What remains is the work that the leader did meanwhile, which depends on the state's size and not on the log's.
+- **It skips ahead** to another replica's snapshot (``snapshot_transfer``), once it lags by clearly more than a snapshot
+  takes. What remains is the work that the leader did meanwhile, which depends on the state's size and not on the log's.
 - **It asks the leader for a slower pace**, as MongoDB's flow control does. The leader's executor then pauses for a
   share of the time (``roles.supervisor``), unless it is idle for that long anyway.
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.commands import Verdict
-from concoord_ray.protocol.results import DigestReport, Divergence, ObjectDigest
+from concoord_ray.protocol.executor_results import DigestReport, Divergence, ObjectDigest
 
 #: The most names listed in a message.
 _NAMED = 8

@@ -52,6 +52,7 @@ from concoord_ray.protocol.commands import (
     Verdict,
     encode_message,
 )
+from concoord_ray.protocol.executor_results import Applied, DigestReport, Divergence, Reinstall, too_large
 from concoord_ray.protocol.generations import token_floor
 from concoord_ray.protocol.messages import (
     Busy,
@@ -66,10 +67,9 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
-from concoord_ray.protocol.results import Applied, DigestReport, Divergence, Reinstall, too_large
-from concoord_ray.protocol.saved import value_with
+from concoord_ray.protocol.saved_state import value_with
+from concoord_ray.serving.snapshot_transfer import StateKeeping, StateMessage
 from concoord_ray.serving.stalls import SlowLink, Stall
-from concoord_ray.serving.transfer import StateKeeping, StateMessage
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32

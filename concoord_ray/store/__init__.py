@@ -1,7 +1,8 @@
 """The parts of the replicated state: objects, their groups and their code, sessions and deadlines.
 
 Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
-it a class is its module and name (``pickling.resolving``). A snapshot (``machine.snapshot``) keeps three things apart:
+it a class is its module and name (``pickling.class_resolution``). A snapshot (``machine.snapshot``) keeps three things
+apart:
 
 - The **core**, in MessagePack, has sessions, timers, idempotency keys, and the names of objects. Waiters and held
   primitives are inside objects, so the core has only indexes into their groups' data.

@@ -25,10 +25,8 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.pickling.bytecode import bind, nested_code, variables_of
-from concoord_ray.pickling.digest import PLAIN, digest, is_iterator
-from concoord_ray.pickling.resolving import ClassTable, is_of_library, package_of
-from concoord_ray.pickling.state import StatePickler
-from concoord_ray.pickling.versions import (
+from concoord_ray.pickling.class_resolution import ClassTable, is_of_library, package_of
+from concoord_ray.pickling.code_versions import (
     PYTHON,
     CommandCache,
     OtherPython,
@@ -39,6 +37,8 @@ from concoord_ray.pickling.versions import (
     sent_version,
     version_of,
 )
+from concoord_ray.pickling.digest import PLAIN, digest, is_iterator
+from concoord_ray.pickling.state import StatePickler
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import SECOND_EDITION, About
 from concoord_ray.protocol.tags import PACKAGE

@@ -31,15 +31,15 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import StorageError
+from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
-from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.code_versions import PYTHON, OtherPython, fields_of
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, is_too_deep, runs_to_restore
 from concoord_ray.pickling.values import Makers, Unpickler
-from concoord_ray.pickling.versions import PYTHON, OtherPython, fields_of
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import FaultKind
-from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import (
     Alarm,

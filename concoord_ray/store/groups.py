@@ -19,10 +19,10 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
-from concoord_ray.protocol.owners import Scope
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Effects, Primitive
 from concoord_ray.runtime.guards import GuardQueue

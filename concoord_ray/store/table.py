@@ -31,11 +31,11 @@ import msgspec
 from concoord_ray.errors import ConcoordError, NoSuchObject, StorageError
 from concoord_ray.pickling import values
 from concoord_ray.pickling.arguments import argument_texts, default_texts
+from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.sealed import GroupTable, SealedValue, encode_result
 from concoord_ray.pickling.state import by_identity, check, size_of
-from concoord_ray.pickling.versions import version_of
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     PLAIN,
@@ -54,9 +54,9 @@ from concoord_ray.protocol.commands import (
     encode_message,
     encode_plain,
 )
+from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, subscript_of
 from concoord_ray.protocol.lineage import are_related
-from concoord_ray.protocol.marker import MARKER, mark
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.context import (
     UNPICKLING,
@@ -74,9 +74,9 @@ from concoord_ray.store.code import Code, Library, StoredCode
 from concoord_ray.store.families import Blueprint
 from concoord_ray.store.group_data import Reader, Writer
 from concoord_ray.store.groups import FIRST_SEARCH, Deleted, Group, Record, TableEffects
+from concoord_ray.store.holders_and_waiters import shown, use
 from concoord_ray.store.sessions import Answer, Session, new_answer
 from concoord_ray.store.upgrade import align, upgrade
-from concoord_ray.store.uses import shown, use
 
 #: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)

@@ -23,17 +23,17 @@ from typing import Any, NoReturn
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
+from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
 from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.fields import defaults_of, has_fixed_layout, with_defaults
-from concoord_ray.pickling.resolving import ClassTable, Resolve, package_of
 from concoord_ray.pickling.sealed import GroupTable, SealedValue
 from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
-from concoord_ray.pickling.versions import OtherPython, fields_of, sent_version
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import SECOND_EDITION, FaultKind, Upgrade
-from concoord_ray.protocol.marker import mark
+from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
 from concoord_ray.runtime.introspection import identity, read_signature
 from concoord_ray.runtime.timer import Timer

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.objects import Condition, Election, Lock, RLock, RWLock, Semaphore
+from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.commands import CloseSession, ListWaits
-from concoord_ray.protocol.owners import CallSite
 from concoord_ray.protocol.reports import Deadlock, WaitGraph, decode_wait_graph
-from concoord_ray.store import uses
+from concoord_ray.store import holders_and_waiters
 from tests.machine.log import Client, Handle, Log, calling
-from tests.store.test_uses import ask
+from tests.store.test_holders_and_waiters import ask
 
 WITH = CallSite(in_block=True, is_blocked=True)
 BY_HAND = CallSite(is_blocked=True)
@@ -152,7 +152,7 @@ def test_too_large_a_graph_is_cut_without_a_false_alarm(monkeypatch: pytest.Monk
     scene = Scene(a=(Lock,), b=(Lock,))
     scene.cross()
     assert scene.graph().is_complete
-    monkeypatch.setattr(uses, "MOST_ROWS", 3)
+    monkeypatch.setattr(holders_and_waiters, "MOST_ROWS", 3)
     assert (scene.graph().is_complete, scene.found()) == (False, [])
 
 

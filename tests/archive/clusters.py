@@ -1,4 +1,4 @@
-"""A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.standing``.
+"""A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.ownership``.
 
 A step is split into a look and an action, and anything may happen between the two. That stands for pauses of any
 length. A cluster's own leader may also write in the middle of a look, after the last link was read. An action may be
@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from concoord_ray.archive import standing
+from concoord_ray.archive import ownership
 from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Successor
-from concoord_ray.archive.standing import (
+from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
     ClaimAfter,
@@ -94,7 +94,7 @@ class World(NamedTuple):
 
 
 class Breach(AssertionError):
-    """A rule of ``archive.standing`` does not hold."""
+    """A rule of ``archive.ownership`` does not hold."""
 
 
 def check(holds: object, rule: str) -> None:
@@ -165,7 +165,7 @@ def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> Worl
     was_guest = own.was_guest or step.secret is Secret.ASKED
     fields = {"is_ahead": False, "is_over": False, "was_guest": was_guest, "n_runs": own.n_runs + 1}
     world = world._replace(has_failed=world.has_failed or bool(last and step.secret is Secret.NEW and not was_guest))
-    return world.having(index, place=standing.begun(place, step, run, last), **fields)
+    return world.having(index, place=ownership.begun(place, step, run, last), **fields)
 
 
 def claim(world: World, index: int, after_link: int) -> World | None:
@@ -205,7 +205,7 @@ def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterato
     elif isinstance(step, AskForHandOver) and seen is not None:
         yield world._replace(request=(seen.owner.run_id, offer_of(place)))
     elif isinstance(step, (Follow, ClaimAfter, Release)):
-        place = standing.after(place, step)
+        place = ownership.after(place, step)
         yield (world := world.having(index, place=place))
         if isinstance(step, ClaimAfter):
             is_locked_here = seen is not None and seen.owner == place.run
@@ -219,14 +219,14 @@ def look(world: World, index: int, own: Cluster | None = None) -> Step | None:
     own = own or world.clusters[index]
     if own.place is None:
         return None
-    step = standing.next_step(own.place, Look(world, own))
+    step = ownership.next_step(own.place, Look(world, own))
     if isinstance(step, End) and goes_on_elsewhere(world, own.place):
-        check(standing.next_step(own.place, Look(world, own, holds_here=True)) != step, "S9: holders are cut off")
+        check(ownership.next_step(own.place, Look(world, own, holds_here=True)) != step, "S9: holders are cut off")
     waits_for = step.reason if isinstance(step, Wait) else ""
     if not own.place.is_owner:
-        check(not standing.is_fulfilled(own.place, waits_for, Wish.OWN), "S11: take_over returns in a guest")
-        check(own.place.remote_owner or not standing.is_fulfilled(own.place, waits_for, None), "S11: nobody is called")
-    if own.is_drained and own.place.run and not standing.holds_up_drain(own.place, is_drained=True):
+        check(not ownership.is_fulfilled(own.place, waits_for, Wish.OWN), "S11: take_over returns in a guest")
+        check(own.place.remote_owner or not ownership.is_fulfilled(own.place, waits_for, None), "S11: nobody is called")
+    if own.is_drained and own.place.run and not ownership.holds_up_drain(own.place, is_drained=True):
         check(own.place.standing is Standing.CLIENT, "S12: a drain returns while members may serve")
     return None if isinstance(step, Wait) else step
 
@@ -290,13 +290,13 @@ def disturbances(world: World, index: int) -> Iterator[World]:
 
 def wishes_after_requests(place: Place, earlier: Wish) -> set[Wish]:
     """Return the cluster's wish after each request of a user, and after the failure of the last one."""
-    after = {standing.requested(place, "", wish) for wish in (None, Wish.CALL, Wish.STAND_BY, Wish.OWN)}
+    after = {ownership.requested(place, "", wish) for wish in (None, Wish.CALL, Wish.STAND_BY, Wish.OWN)}
     check(place.wish is Wish.CALL or Wish.CALL not in after, "S10: a cluster loses the right to take over")
-    undone = standing.withdrawn(place, place.wish, earlier)
+    undone = ownership.withdrawn(place, place.wish, earlier)
     check(undone is not Wish.OWN, "S10: a failed take_over goes on asking")
     if place.wish is Wish.LEAVE:  # An init ends a shutdown that only waits for holders.
-        after.add(standing.requested(place, Reason.HOLDERS if place.is_outside else "", None))
-    return {*after, undone, standing.requested(place, "", Wish.LEAVE)}
+        after.add(ownership.requested(place, Reason.HOLDERS if place.is_outside else "", None))
+    return {*after, undone, ownership.requested(place, "", Wish.LEAVE)}
 
 
 def successors(world: World) -> Iterator[World]:

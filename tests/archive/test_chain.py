@@ -12,7 +12,7 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of, time_text
 from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
-from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt

@@ -11,7 +11,7 @@ from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import RunInfo
 from concoord_ray.cluster.restoring import unobserved
 from concoord_ray.config import Config
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 
 #: The generation of the archive's owner, whose clock was far ahead.
 GENERATION = 4_000_000_000

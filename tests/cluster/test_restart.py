@@ -28,7 +28,7 @@ from concoord_ray.cluster.restart import (
     usable,
 )
 from concoord_ray.config import Config
-from concoord_ray.disk.durable import FILE_NAME
+from concoord_ray.disk.acceptor_storage import FILE_NAME
 from concoord_ray.disk.files import HAS_BEGUN
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
@@ -107,7 +107,7 @@ def test_data_of_a_development_version_are_refused_and_left_alone(
     with monkeypatch.context() as earlier:
         for module in ("files", "durable"):
             earlier.setattr(f"concoord_ray.disk.{module}.MAGIC", b"concoord")
-        earlier.setattr("concoord_ray.disk.durable.check_format", lambda *_: None)
+        earlier.setattr("concoord_ray.disk.acceptor_storage.check_format", lambda *_: None)
         directory = disk.vote(0, FIRST) if role is Role.ACCEPTOR else disk.save(0, 50)
     before = {path: path.read_bytes() for path in directory.iterdir()}
     answers.left += [scan(disk)]

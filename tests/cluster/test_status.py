@@ -21,7 +21,7 @@ from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import executor_process
 from concoord_ray.roles.directory import Directory, MemberReport
-from concoord_ray.roles.precedence import CpuWaits
+from concoord_ray.roles.process_priority import CpuWaits
 from tests.integration.waiting import until
 from tests.machine.log import calling
 from tests.support.members import Members, members

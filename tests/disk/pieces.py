@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from concoord_ray.disk.durable import DurableStorage
+from concoord_ray.disk.acceptor_storage import DurableStorage
 from concoord_ray.paxos.messages import Accepted, Ballot, Joined, Member, Promised, PValue, Record, Role, View
 
 INCARNATION = 0xFEDC_BA98_7654_3210  # Uses all 64 bits, which SQLite's own integers cannot hold.

@@ -13,9 +13,9 @@ from unittest.mock import patch
 
 import pytest
 
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, Watermark, read_watermark, set_aside
+from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
 from concoord_ray.disk.database import log_of
-from concoord_ray.disk.durable import FILE_NAME, DataIdentity, Watermark, read_watermark, set_aside
-from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Record, Role, Truncated
 from tests.disk.pieces import HIGH, START, accepted, accepted_slots, crashed, flipped, opened, records
@@ -158,7 +158,7 @@ def synced_watermarks(directory: Path) -> Iterator[list[bytes]]:
         os.fsync(descriptor)
         synced.append((directory / WATERMARK).read_bytes())
 
-    with patch("concoord_ray.disk.durable.sync", sync):
+    with patch("concoord_ray.disk.acceptor_storage.sync", sync):
         yield synced
 
 

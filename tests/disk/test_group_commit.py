@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.durable import Stored
+from concoord_ray.disk.acceptor_storage import Stored
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record
 from concoord_ray.roles import acceptor

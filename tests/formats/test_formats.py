@@ -21,7 +21,7 @@ from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import Successor
 from concoord_ray.config import Config
 from concoord_ray.disk import files
-from concoord_ray.disk.durable import read_votes
+from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.files import read_file
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.machine import freezing

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.archive.admission import offer
+from concoord_ray.archive.joining import offer
 from concoord_ray.archive.link import Contact, Successor
-from concoord_ray.archive.standing import Reason, Wish
+from concoord_ray.archive.ownership import Reason, Wish
 from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.cluster import archiving
 from concoord_ray.cluster.records import Run

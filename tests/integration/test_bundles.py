@@ -54,7 +54,7 @@ OWN_CLASS = """
 import sys
 sys.path.insert(0, sys.argv[1])
 from concoord_ray.pickling.values import encode_class
-from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.class_resolution import ClassTable
 
 class Account:
     def balance(self):

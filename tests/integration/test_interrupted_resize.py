@@ -13,7 +13,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.cluster import records, restart
-from concoord_ray.disk.durable import DurableStorage
+from concoord_ray.disk.acceptor_storage import DurableStorage
 from concoord_ray.disk.files import is_locked
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Promised, PValue, Role, View, stop_sign
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble

@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from concoord_ray.caller.attachment import detach
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.ray_private import cluster as of_cluster
-from concoord_ray.ray_private import trial, worker
+from concoord_ray.ray_private import self_test, worker
 from concoord_ray.ray_private.worker import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
@@ -66,7 +66,7 @@ def find(module, path):
 
 
 worker.ray = Public()
-worker.find = cluster.find = trial.find = find
+worker.find = cluster.find = self_test.find = find
 if how == "removed":
     worker._LOOP = None
 '''
@@ -130,7 +130,13 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
 @pytest.fixture(params=["removed", "signatures"])
 def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Callable[[], None]:
     """A function that changes Ray's private names in this process, until the test ends."""
-    for module, name in ((worker, "ray"), (worker, "find"), (worker, "_LOOP"), (of_cluster, "find"), (trial, "find")):
+    for module, name in (
+        (worker, "ray"),
+        (worker, "find"),
+        (worker, "_LOOP"),
+        (of_cluster, "find"),
+        (self_test, "find"),
+    ):
         monkeypatch.setattr(module, name, getattr(module, name))
     return lambda: exec(CHANGE, {"how": request.param})
 
@@ -140,7 +146,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
     class Trying:
         async def losses(self, source: str, how: str) -> str:
             exec(source, {"how": how})
-            return "\n".join(await asyncio.to_thread(trial.find_losses, lambda: True))
+            return "\n".join(await asyncio.to_thread(self_test.find_losses, lambda: True))
 
     actor = cast("Any", Trying).remote()
     assert ray.get(actor.losses.remote("", ""), timeout=120) == ""
@@ -165,7 +171,7 @@ def test_a_newer_ray_is_reported_once_and_fails_no_probe(
 ) -> None:
     until(lambda: ensemble.status().is_ready)
     assert [note for note in ensemble.status().notes if "Ray 2" in note] == []
-    monkeypatch.setattr(trial, "NEWEST_TESTED", (2, 9))
+    monkeypatch.setattr(self_test, "NEWEST_TESTED", (2, 9))
     concoord.init()
     status = concoord.init().status()
     assert caplog.text.count("is newer than 2.9") == " ".join(status.notes).count("is newer than 2.9") == 1

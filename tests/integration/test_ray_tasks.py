@@ -24,7 +24,7 @@ from concoord_ray.classic.proxy import Proxy
 from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.client.calls import current_owner
 from concoord_ray.objects import Lock
-from concoord_ray.protocol.owners import IN_TASK
+from concoord_ray.protocol.callers import IN_TASK
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.waiting import until
 from tests.machine.log import calling

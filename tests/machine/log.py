@@ -10,8 +10,8 @@ from typing import Any, NoReturn
 
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling import values
+from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
-from concoord_ray.pickling.versions import version_of
 from concoord_ray.protocol.commands import (
     EDITION,
     About,
@@ -30,9 +30,9 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.methods import method_flags
 
 SECOND_NS = 1_000_000_000

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.protocol.commands import EDITION, Batch, Entry, encode_message
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.results import Applied
 from tests.machine.log import Log, describe
 
 

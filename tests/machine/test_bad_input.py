@@ -23,7 +23,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling import values
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.protocol.commands import FaultKind, Outcome
-from concoord_ray.protocol.marker import MARKER
+from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import when
 from tests.machine.log import Log, calling, creation, error, no_handles

@@ -14,7 +14,7 @@ import pytest
 
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Lock, Semaphore
-from concoord_ray.protocol import marker, snapshots
+from concoord_ray.protocol import execution_marker, snapshots
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Entry, OpenSession, encode_message
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotUnusable
@@ -75,12 +75,12 @@ class Witness:
     """Notes which object would be blamed if its own pickling or unpickling crashed."""
 
     def __getstate__(self) -> Any:
-        from concoord_ray.protocol.marker import MARKER
+        from concoord_ray.protocol.execution_marker import MARKER
 
         return [MARKER.position().object_id]
 
     def __setstate__(self, state: Any) -> None:
-        from concoord_ray.protocol.marker import MARKER
+        from concoord_ray.protocol.execution_marker import MARKER
 
         self.blamed = [*state, MARKER.position().object_id]
 
@@ -90,9 +90,9 @@ def test_a_crash_while_an_object_is_saved_or_loaded_would_be_blamed_on_that_obje
     client = log.open()
     ids = [client.create(Witness) for _ in range(3)]
     log.machines[0].snapshot()
-    assert marker.MARKER.position().object_id == 0
+    assert execution_marker.MARKER.position().object_id == 0
     log.restore()
-    assert marker.MARKER.position().object_id == 0
+    assert execution_marker.MARKER.position().object_id == 0
     assert [each.blamed for _, each in log.machines[1].objects.instances()] == [[each, each] for each in ids]
 
 

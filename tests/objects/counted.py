@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from concoord_ray.protocol.owners import Scope
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.typed import method

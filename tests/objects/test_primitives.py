@@ -16,7 +16,7 @@ import pytest
 from concoord_ray import objects, threadingobject
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
-from concoord_ray.protocol import owners
+from concoord_ray.protocol import callers
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import limits
 from concoord_ray.threadingobject import DLock, DMultiLock
@@ -229,7 +229,7 @@ def calls_of(executor: StateMachine, batch: bytes) -> int:
         calls += event in ("call", "c_call")
 
     limits._limit_after.cache_clear()  # Else the count would depend on what earlier calls have cached.
-    owners._scope_of.cache_clear()
+    callers._scope_of.cache_clear()
     gc.disable()  # Finalizers of earlier tests' garbage would count.
     sys.setprofile(count)
     try:

@@ -20,6 +20,7 @@ from concoord_ray import objects
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling.digest import digest
+from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import (
     EDITION,
     NO_SLOT_AFTER,
@@ -34,9 +35,8 @@ from concoord_ray.protocol.commands import (
     OpenSession,
     encode_message,
 )
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.owners import Owner, Scope
-from concoord_ray.protocol.results import Applied
 from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, entered
 from concoord_ray.store.sessions import Answer
 from tests.machine.log import SECOND_NS, Handle, calling, creation, describe, for_good

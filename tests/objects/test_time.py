@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from concoord_ray.objects import Counter, Map, Queue, RateLimiter
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Construct, Delete, DescribeObject
-from concoord_ray.protocol.marker import MARKER
+from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.roles.metrics import TIMER_ERRORS
 from tests.machine.log import Handle, calling, creation, error, upgrading

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from concoord_ray.pickling.versions import version_of
+from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.testing import local
 from tests.pickling.releases import Load
 

@@ -25,7 +25,7 @@ from concoord_ray.store.groups import FIRST_SEARCH
 from tests.machine.log import Client, Handle, calling, error, result
 from tests.machine.restored import AlwaysRestoredLog
 from tests.pickling.releases import Load
-from tests.pickling.test_resolving import FIRST, SECOND, WIDER, _Log, drop_handles, nameless
+from tests.pickling.test_class_resolution import FIRST, SECOND, WIDER, _Log, drop_handles, nameless
 
 LIBRARY = """
 from concoord_ray.runtime.context import executing

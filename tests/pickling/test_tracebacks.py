@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import error_text
-from concoord_ray.pickling.versions import version_of
 from tests.machine.log import calling
 from tests.machine.restored import RestoredLog
 from tests.pickling.releases import Load, loader

@@ -15,9 +15,9 @@ import cloudpickle
 import pytest
 
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.pickling import values, versions
+from concoord_ray.pickling import code_versions, values
+from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.exceptions import RemoteTraceback, decode_exception, encode_exception
-from concoord_ray.pickling.resolving import ClassTable
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.chunks import ChunkedBytes
 from tests.machine.log import Log, calling, creation, no_handles, result
@@ -196,7 +196,7 @@ def shipped() -> Iterator[Callable[[str], Any]]:
 
     yield ship
     del sys.modules[name]
-    versions._by_value.pop(name, None)
+    code_versions._by_value.pop(name, None)
     cloudpickle.unregister_pickle_by_value(types.ModuleType(name))
 
 
@@ -240,10 +240,10 @@ def test_only_uninstalled_modules_are_pickled_by_value(file: str | None, by_valu
     module.__file__ = file
     sys.modules[name] = module
     try:
-        versions.ship_by_value(name)
-        assert versions._by_value[name] is by_value
+        code_versions.ship_by_value(name)
+        assert code_versions._by_value[name] is by_value
     finally:
-        del sys.modules[name], versions._by_value[name]
+        del sys.modules[name], code_versions._by_value[name]
         if by_value:
             cloudpickle.unregister_pickle_by_value(module)
 

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from concoord_ray.protocol.owners import Owner
+from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.disk.durable import DurableStorage, read_votes
+from concoord_ray.disk.acceptor_storage import DurableStorage, read_votes
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole, manifest_of

@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from concoord_ray import Counter, Map
 from concoord_ray.api.health import _clock_notes
-from concoord_ray.api.sources import read_source
+from concoord_ray.api.restore_sources import read_source
 from concoord_ray.archive import writer
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.archive.moments import state_at
-from concoord_ray.archive.standing import Reason, Wish
+from concoord_ray.archive.ownership import Reason, Wish
+from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.cluster.archiving import best_report
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.handover.claiming import members_answer
@@ -33,7 +33,7 @@ from concoord_ray.handover.flush import await_archive
 from concoord_ray.handover.observer import Look, Lookout
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles import archiver, registry
 from concoord_ray.roles.directory import ArchiveReport
 from tests.integration.waiting import until

@@ -9,8 +9,8 @@ import pytest
 from concoord_ray.objects import Lock, RWLock, Semaphore
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Outcome, Quarantine, Refusal, Resize, encode_message
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Busy, Reply
-from concoord_ray.protocol.results import Applied
 from concoord_ray.roles import metrics
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor

@@ -26,7 +26,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.replay import replay

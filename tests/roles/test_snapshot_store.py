@@ -12,7 +12,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.roles.participant import FailStop
 from concoord_ray.roles.replica import SnapshotStore
-from concoord_ray.serving.transfer import Snapshot
+from concoord_ray.serving.snapshot_transfer import Snapshot
 from tests.support.roles import boot, process_info
 
 PATIENCE_S = 10.0

@@ -22,12 +22,12 @@ from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotP
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import EDITION, SECOND_EDITION, Batch, Outcome, Verdict, decode_batch
+from concoord_ray.protocol.executor_results import Applied, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
-from concoord_ray.protocol.results import Applied, Reinstall
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.serving.divergence import Comparison
-from concoord_ray.serving.transfer import Snapshot, StateKeeping
+from concoord_ray.serving.snapshot_transfer import Snapshot, StateKeeping
 from concoord_ray.threadingobject import DQueue
 from tests.machine.log import Log, calling
 from tests.paxos.pieces import follower, replica, sent

@@ -12,8 +12,8 @@ import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.protocol.commands import FaultKind
-from concoord_ray.protocol.jobs import ExecutorRequest, ExecutorResponse, Forked, Save
-from concoord_ray.protocol.marker import MARKER, Position
+from concoord_ray.protocol.execution_marker import MARKER, Position
+from concoord_ray.protocol.executor_messages import ExecutorRequest, ExecutorResponse, Forked, Save
 from concoord_ray.roles.directory import Boot
 from tests.sim.process import Process
 

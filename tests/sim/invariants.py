@@ -40,9 +40,9 @@ from concoord_ray.paxos.messages import (
     following_view,
 )
 from concoord_ray.protocol.commands import Outcome, Verdict, decode_refusal
+from concoord_ray.protocol.executor_results import DigestReport
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.results import DigestReport
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.threadingobject import (
     DBarrier,

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
-from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Manifest, Stored
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, Manifest, Stored
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
 from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_journal
 from concoord_ray.disk.journal import _write as real_write
@@ -38,7 +38,7 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Tak
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, Verdict, encode_message
-from concoord_ray.protocol.results import DigestReport, Divergence
+from concoord_ray.protocol.executor_results import DigestReport, Divergence
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header

@@ -27,8 +27,8 @@ from concoord_ray.paxos.membership import ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
 from concoord_ray.roles import participant
+from concoord_ray.serving.snapshot_transfer import SnapshotSchedule
 from concoord_ray.serving.stalls import Stall
-from concoord_ray.serving.transfer import SnapshotSchedule
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
 from tests.sim.members import NodeDisk, WatchedJournal
@@ -473,7 +473,7 @@ DISKS = (
     Mutant(
         "a full log does not bring the next snapshot forward",
         Kind.FULL,
-        lambda: patch("concoord_ray.serving.transfer._PARTS_OF_FULL_LOG", 1e-9),
+        lambda: patch("concoord_ray.serving.snapshot_transfer._PARTS_OF_FULL_LOG", 1e-9),
         frozenset({"Liveness"}),
         100,
     ),

@@ -34,7 +34,7 @@ from concoord_ray.net import connection, peers
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
 from concoord_ray.roles import archiver, replica, stored_log, supervisor
-from concoord_ray.serving import transfer
+from concoord_ray.serving import snapshot_transfer
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch
@@ -481,9 +481,9 @@ _TIMES = (
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (replica, "SNAPSHOT_RETRY_S", 0.3),
-    (transfer, "SNAPSHOT_RETRY_S", 0.3),
+    (snapshot_transfer, "SNAPSHOT_RETRY_S", 0.3),
     (stored_log, "WRITE_INTERVAL_S", 0.3),
-    (transfer, "_TRIAL_INTERVAL_S", 0.1),
+    (snapshot_transfer, "_TRIAL_INTERVAL_S", 0.1),
 )
 
 

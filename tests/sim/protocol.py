@@ -18,7 +18,7 @@ from concoord_ray.protocol.commands import NOOP
 from concoord_ray.roles.participant import AWAY_TICKS, PeerSender
 from concoord_ray.roles.replica import TICK_INTERVAL_S
 from concoord_ray.roles.wire import decode
-from concoord_ray.serving.transfer import SnapshotSchedule, StateMessage
+from concoord_ray.serving.snapshot_transfer import SnapshotSchedule, StateMessage
 from tests.sim.cluster import Cluster
 from tests.sim.disk import AcceptorDisk, Journal, ModelledDisk, Saved, SnapshotDisk, UnsyncedDisk
 from tests.sim.host import Host, HostState

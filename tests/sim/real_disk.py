@@ -1,4 +1,4 @@
-"""The disk of a simulated acceptor on real files: the production ``disk.durable``, with simulated time and damage.
+"""The disk of a simulated acceptor on real files: the production ``disk.acceptor_storage``, with simulated time and damage.
 
 The storage is opened as the acceptor's role opens it. It is appended to as ``GroupCommit`` does, but by events instead
 of by a thread: the append itself is done when its simulated sync ends, or, if its process dies before that, at that
@@ -23,8 +23,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.disk.durable import FILE_NAME, DurableStorage, Watermark, read_watermark, set_aside
-from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, Watermark, read_watermark, set_aside
+from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import (
     Accepted,

@@ -17,14 +17,14 @@ from concoord_ray.objects import locks
 from concoord_ray.objects.locks import _LockRequest
 from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
 from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
-from concoord_ray.protocol.marker import MARKER
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 from concoord_ray.serving.service import Service
 from concoord_ray.serving.verdicts import Verdicts
-from concoord_ray.store.keys import WaitingKeys
+from concoord_ray.store.idempotency_keys import WaitingKeys
 from concoord_ray.store.sessions import EndedSessions
 from concoord_ray.store.table import ObjectTable
 from concoord_ray.threadingobject import (

@@ -26,10 +26,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from concoord_ray.disk import database, durable
+from concoord_ray.disk import acceptor_storage, database
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage
+from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
 from concoord_ray.disk.database import log_of
-from concoord_ray.disk.durable import FILE_NAME, DurableStorage
-from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
 from concoord_ray.disk.files import LOCK_NAME
 
 _connect = sqlite3.connect
@@ -296,7 +296,7 @@ class Scale(NamedTuple):
         form = (("page_size", self.page_bytes, self.page_bytes), *database._FIXED_SETTINGS[1:])
         with (
             patch.multiple(database, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form),
-            patch.object(durable, "_PURGED_ROWS", self.purged_rows),
+            patch.object(acceptor_storage, "_PURGED_ROWS", self.purged_rows),
         ):
             yield
 

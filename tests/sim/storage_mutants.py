@@ -14,9 +14,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from concoord_ray.disk import database, durable
+from concoord_ray.disk import acceptor_storage, database
+from concoord_ray.disk.acceptor_storage import DurableStorage, Totals, WatermarkRecord, read_watermark
 from concoord_ray.disk.database import Database, Row
-from concoord_ray.disk.durable import DurableStorage, Totals, WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
 from tests.sim.mutants import Mutant, replacing
@@ -30,7 +30,7 @@ _REFUSED = frozenset({"UndamagedDiskIsAccepted"})
 def _unchecked(original: Any) -> Any:
     def from_row(row: Row) -> Any:
         is_content = isinstance(row.content, bytes)
-        return original(replace(row, checksum=durable._checksum(row.content)) if is_content else row)
+        return original(replace(row, checksum=acceptor_storage._checksum(row.content)) if is_content else row)
 
     return from_row
 
@@ -128,7 +128,7 @@ STORAGE = (
     Mutant(
         "row checksums are not checked",
         Kind.STORAGE,
-        lambda: patch.object(durable, "from_row", _unchecked(durable.from_row)),
+        lambda: patch.object(acceptor_storage, "from_row", _unchecked(acceptor_storage.from_row)),
         _SERVED | {"ChosenByMajority", "OneValuePerSlot"},
         300,
     ),
@@ -143,14 +143,14 @@ STORAGE = (
     Mutant(
         "the watermark is not checked",
         Kind.STORAGE,
-        lambda: patch.object(durable, "read_watermark", _no_watermark),
+        lambda: patch.object(acceptor_storage, "read_watermark", _no_watermark),
         _SERVED,
         100,
     ),
     Mutant(
         "the watermark's identity is not checked",
         Kind.STORAGE,
-        lambda: patch.object(durable, "_check_mark", _whosever(durable._check_mark)),
+        lambda: patch.object(acceptor_storage, "_check_mark", _whosever(acceptor_storage._check_mark)),
         _SERVED,
         100,
     ),
@@ -214,7 +214,7 @@ STORAGE = (
     Mutant(
         "an unfinished creation counts as data",
         Kind.STORAGE,
-        lambda: patch.object(durable, "_served_mark", lambda path: read_watermark(path.parent)),
+        lambda: patch.object(acceptor_storage, "_served_mark", lambda path: read_watermark(path.parent)),
         _REFUSED,
         50,
     ),
@@ -228,7 +228,7 @@ STORAGE = (
     Mutant(
         "truncated rows are served until they are deleted",
         Kind.STORAGE,
-        lambda: patch.object(durable._Account, "is_dropped", lambda *_: False),
+        lambda: patch.object(acceptor_storage._Account, "is_dropped", lambda *_: False),
         _SERVED,
         200,
     ),

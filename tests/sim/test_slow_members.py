@@ -17,8 +17,8 @@ from concoord_ray.config import Config
 from concoord_ray.paxos import election
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import decode_batch
-from concoord_ray.protocol.jobs import Execute, ExecutorRequest, Restore
-from concoord_ray.protocol.marker import Position
+from concoord_ray.protocol.execution_marker import Position
+from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.serving import catching_up, stalls

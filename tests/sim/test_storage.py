@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.durable import FILE_NAME, DataIdentity, DurableStorage, Watermark
-from concoord_ray.disk.durable import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, DurableStorage, Watermark
+from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Promised, Record, Role, Truncated
 from tests.disk.pieces import HIGH, START, VIEW, accepted, opened, records

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import pairwise
 
 from concoord_ray.archive.chain import key_of
-from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.clocks import SKEW_NS

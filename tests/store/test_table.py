@@ -12,8 +12,9 @@ import pytest
 from concoord_ray.client.listings import list_all
 from concoord_ray.objects import Counter, Lock, Queue, Semaphore
 from concoord_ray.pickling import values
-from concoord_ray.pickling.resolving import ClassTable
+from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.values import encode_arguments
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import (
     About,
     Call,
@@ -31,7 +32,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.owners import Scope
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.store.table import raised, value

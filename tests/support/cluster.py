@@ -18,7 +18,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Command, Entry
 from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.serving.service import Service
-from concoord_ray.serving.transfer import Snapshot, SnapshotSchedule
+from concoord_ray.serving.snapshot_transfer import Snapshot, SnapshotSchedule
 from tests.machine.log import calling, creation, result
 
 TICK_S = 0.02

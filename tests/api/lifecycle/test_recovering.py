@@ -17,7 +17,7 @@ from concoord_ray.disk.files import write_file
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import header
 from tests.api.lifecycle.conftest import Cluster, Elsewhere, Stop, state
 

@@ -26,7 +26,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client.keys import call_key
+from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.objects import Map
 from concoord_ray.pickling import digest
 from concoord_ray.protocol.commands import CallKey, ObjectInfo
@@ -222,7 +222,7 @@ def test_a_key_that_an_earlier_release_has_stored_still_knows_its_call(value: An
 def test_another_process_computes_the_same_fingerprint() -> None:
     value = {"tags": set("abcdefgh"), "pairs": frozenset((each, 1) for each in "abcdefgh")}
     program = (
-        "from concoord_ray.client.keys import call_key; from concoord_ray.protocol.commands import ObjectInfo;"
+        "from concoord_ray.client.idempotency_keys import call_key; from concoord_ray.protocol.commands import ObjectInfo;"
         f"print(call_key('a key', ObjectInfo(1, None, 'Map', {{}}), 'set', ('k', {value!r}), {{}}).fingerprint.hex())"
     )
     assert (

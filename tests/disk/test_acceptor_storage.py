@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.durable import FILE_NAME, DurableStorage, set_aside
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, set_aside
 from concoord_ray.errors import StorageError, StorageFailed
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import (

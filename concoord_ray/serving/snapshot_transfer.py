@@ -20,7 +20,7 @@ from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotCom
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import FaultKind, Verdict
-from concoord_ray.protocol.results import DigestReport, Divergence, Reinstall
+from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.serving.catching_up import Lag
 from concoord_ray.serving.divergence import REMEMBERED, Comparison, of_replies

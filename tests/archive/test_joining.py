@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from concoord_ray.archive.admission import Applicant, Doorkeeper
 from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.joining import Applicant, Doorkeeper
 
 SECRET = b"the secret of the first run....."
 

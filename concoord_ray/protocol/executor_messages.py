@@ -7,8 +7,8 @@ from typing import Union
 import msgspec
 
 from concoord_ray.protocol.commands import Reading, ReplyDigests, Verdict
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.results import Applied
 
 #: Size of one read from the socket; larger ones make malloc map memory each time.
 READ_BYTES = 64 << 10

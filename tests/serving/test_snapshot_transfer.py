@@ -12,8 +12,8 @@ from concoord_ray.paxos.messages import Progress, SnapshotChunk, SnapshotComing,
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
-from concoord_ray.serving import transfer
-from concoord_ray.serving.transfer import (
+from concoord_ray.serving import snapshot_transfer
+from concoord_ray.serving.snapshot_transfer import (
     KEEP_S,
     Snapshot,
     SnapshotSchedule,
@@ -31,7 +31,7 @@ WHOLE = Snapshot(50, ChunkedBytes([bytes(range(40)), bytes(range(40, 95))]))
 
 @pytest.fixture(autouse=True)
 def many_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 10)
+    monkeypatch.setattr(snapshot_transfer, "_CHUNK_BYTES", 10)
 
 
 def source(snapshot: Snapshot = WHOLE) -> SnapshotSource:
@@ -220,7 +220,7 @@ def test_no_snapshot_is_due_before_the_log_is_as_large_as_the_last_one() -> None
 
 
 def test_a_snapshot_is_due_after_many_small_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "_LOG_SLOTS", 100)
+    monkeypatch.setattr(snapshot_transfer, "_LOG_SLOTS", 100)
     schedule = SnapshotSchedule(SCHEDULED)
     schedule.logged(99, 0)
     assert not schedule.is_due(follower())
@@ -235,7 +235,7 @@ def test_a_snapshot_is_due_after_many_small_slots(monkeypatch: pytest.MonkeyPatc
 
 def test_a_snapshot_is_due_before_the_log_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """A full log accepts no slots, and only snapshots let it be truncated, so it would stay full."""
-    monkeypatch.setattr(transfer, "_LOG_SLOTS", 10)
+    monkeypatch.setattr(snapshot_transfer, "_LOG_SLOTS", 10)
     config = Config(snapshot_log_bytes=1000, max_log_bytes=8000)
     schedule = SnapshotSchedule(config)
     schedule.found(5, 100_000)
@@ -352,7 +352,7 @@ def test_a_verdict_ends_the_pause_after_a_trial_only_if_that_has_failed(has_fail
     state.made(Snapshot(5, WHOLE.data), 0.0)
     if has_failed:
         state.failed("a generator", (), 0.0)
-    assert next_trial_s(state.trials) == (transfer.SNAPSHOT_RETRY_S if has_failed else 1.0)
+    assert next_trial_s(state.trials) == (snapshot_transfer.SNAPSHOT_RETRY_S if has_failed else 1.0)
     state.obeyed((), 10, is_late=False, now_s=0.0)
     assert next_trial_s(state.trials) == (0.0 if has_failed else 1.0)
 

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from concoord_ray.pickling import values
-from concoord_ray.pickling.versions import required_packages, version_of
+from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.commands import EDITION, SECOND_EDITION
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import Client, Log, calling, error, no_handles, refused, result
@@ -150,7 +150,7 @@ OWN = """
 import json, pickle, sys
 sys.path.insert(0, {path!r})
 import model
-from concoord_ray.pickling.versions import version_of
+from concoord_ray.pickling.code_versions import version_of
 print(json.dumps([version_of(cls).id.hex() for cls in model.CLASSES]))
 import ray.cloudpickle
 ray.cloudpickle.register_pickle_by_value(model)
@@ -160,7 +160,7 @@ open({path!r} + "/copies", "wb").write(ray.cloudpickle.dumps(model.CLASSES))
 COPIES = """
 import json
 import ray.cloudpickle
-from concoord_ray.pickling.versions import version_of
+from concoord_ray.pickling.code_versions import version_of
 classes = ray.cloudpickle.loads(open({path!r} + "/copies", "rb").read())
 print(json.dumps([version_of(cls).id.hex() for cls in reversed(classes)][::-1]))
 """

@@ -12,7 +12,7 @@ A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's wish
 
 ``next_step`` is one function of the ``Place`` that the cluster has recorded and of what it has ``Seen`` since. So a
 process that crashes between two steps, or in one, goes on by asking again. What it has seen may be out of date; the
-put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_standing.py`` searches all states of three
+put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_ownership.py`` searches all states of three
 clusters for a breach of these rules:
 
 - S1. A claim follows a release, or a link whose owner has been silent and does not answer. Only a recovery may depose
@@ -87,7 +87,7 @@ class Secret(enum.Enum):
 
     #: From the run that it replaces, so the cluster's clients go on. For ``Source.DISKS``, from the disks.
     KEPT = enum.auto()
-    #: From the archive's owner (``archive.admission``).
+    #: From the archive's owner (``archive.joining``).
     ASKED = enum.auto()
     NEW = enum.auto()
 

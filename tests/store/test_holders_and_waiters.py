@@ -51,7 +51,7 @@ def ask(log: Log, command: Command) -> Any:
 def uses(log: Log, limit: int = 10) -> Uses:
     """Return the report, which must be the same if each page has one object, but for the order of equals."""
     whole = all_uses(partial(ask, log), ListUses(limit), decode_uses)
-    with patch("concoord_ray.store.uses._MOST_OBJECTS", 1):
+    with patch("concoord_ray.store.holders_and_waiters._MOST_OBJECTS", 1):
         paged = all_uses(partial(ask, log), ListUses(limit), decode_uses)
     assert (paged.n_used, [each.n_waiting for each in paged.used]) == (
         whole.n_used,

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray import CallTimeout, Change, HistoryLost
-from concoord_ray.objects import AtomicLong, AtomicReference, Map, history, values
+from concoord_ray.objects import AtomicLong, AtomicReference, Map, values, watch_history
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import calling, error
 from tests.objects.calls import RestoredStory, Story
@@ -60,7 +60,7 @@ def test_history_is_bounded_by_writes_and_bytes_but_has_all_of_the_last(monkeypa
     for n in range(3):
         story.call("a", "set", "k", n)
     assert [each.value for each in story.call("a", "changes", 1)] == [1, 2]
-    monkeypatch.setattr(history, "_MAX_BYTES", 10_000)
+    monkeypatch.setattr(watch_history, "_MAX_BYTES", 10_000)
     story.call("a", "update", dict.fromkeys("xyz", bytes(20_000)))
     assert [each.key for each in story.call("a", "changes", 3)] == list("xyz")
     for version, why in ((2, "fallen behind"), (7, "another object")):
@@ -105,7 +105,7 @@ def test_changes_are_kept_for_the_slowest_active_reader_and_no_longer() -> None:
 
 
 def test_an_active_reader_does_not_lift_the_limit_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "_MAX_BYTES", 10_000)
+    monkeypatch.setattr(watch_history, "_MAX_BYTES", 10_000)
     story = Story(Map)
     story.waits("reader", "changes", 0)
     burst(story, 100)
@@ -184,8 +184,8 @@ def test_a_limit_of_no_changes_or_no_writes_is_refused() -> None:
 
 @pytest.mark.parametrize("lacking_bytes", [0, 1])
 def test_a_write_counts_as_its_arguments_and_its_changes(monkeypatch: pytest.MonkeyPatch, lacking_bytes: int) -> None:
-    write_bytes = len(calling(1, "set", "key", 1).args) + history._CHANGE_BYTES
-    monkeypatch.setattr(history, "_MAX_BYTES", 2 * write_bytes - lacking_bytes)
+    write_bytes = len(calling(1, "set", "key", 1).args) + watch_history._CHANGE_BYTES
+    monkeypatch.setattr(watch_history, "_MAX_BYTES", 2 * write_bytes - lacking_bytes)
     story = Story(Map)
     story.call("reader", "version")
     for value in (1, 2):

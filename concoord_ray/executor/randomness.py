@@ -5,8 +5,9 @@ of its own. So one value tells nothing about another, even to somebody who works
 and a library that draws on one replica only, to fill a cache, shifts nobody else's entropy.
 
 ``os.urandom`` serves ``secrets``, ``uuid4`` and every NumPy generator that is created without a seed. It and the
-functions of ``random`` cost nothing until they are called. The other shared generators (``pickling.generators``) cannot
-tell us that they are about to draw, so they are seeded before each piece of user code, once their module is imported.
+functions of ``random`` cost nothing until they are called. The other shared generators (``pickling.random_generators``)
+cannot tell us that they are about to draw, so they are seeded before each piece of user code, once their module is
+imported.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from functools import cached_property
 from hashlib import shake_128, shake_256
 from typing import Any, NamedTuple
 
-from concoord_ray.executor.askers import Inside, asker, sandboxed_call
 from concoord_ray.executor.patches import Assignment, Patch
+from concoord_ray.executor.sandbox_scope import Inside, asker, sandboxed_call
 from concoord_ray.runtime.context import CallContext
 
 _SEED_BYTES = 32
@@ -182,7 +183,7 @@ def _seed_torch(generator: Any, seed: bytes) -> None:
         generator.set_state(state)
 
 
-#: By the names that ``pickling.generators.kind_of`` returns.
+#: By the names that ``pickling.random_generators.kind_of`` returns.
 SEEDINGS = {
     "random.Random": Seeding(
         random.Random.getstate, random.Random.setstate, lambda each, seed: each.seed(int.from_bytes(seed, "little"))

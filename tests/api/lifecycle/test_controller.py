@@ -14,7 +14,7 @@ from msgspec.structs import replace
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.archive.standing import Place, Reason, Standing, Wish
+from concoord_ray.archive.ownership import Place, Reason, Standing, Wish
 from concoord_ray.cluster import records
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config

@@ -31,6 +31,7 @@ from concoord_ray.pickling.cloudpickle_private import (
     make_empty_enum,
     pickled_name,
 )
+from concoord_ray.pickling.code_versions import Version, sent_version, set_version
 from concoord_ray.pickling.enums import fill_enum, make_enum
 from concoord_ray.pickling.fields import as_instance_of, known_fields
 from concoord_ray.pickling.values import (
@@ -44,7 +45,6 @@ from concoord_ray.pickling.values import (
     plain_arguments,
     version_from,
 )
-from concoord_ray.pickling.versions import Version, sent_version, set_version
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 

@@ -11,7 +11,7 @@ from concoord_ray.archive.link import NO_STATE, ChainLink, LinkKind
 from concoord_ray.archive.timeline import ClockReading, Stretch, Timeline, continued, readings_in
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.clocks import jump_text
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.segments import Segment
 from concoord_ray.thread_pool import ThreadPool
 

@@ -17,12 +17,12 @@ from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import keep_release
+from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.commands import FIRST_EDITION, REFUSED, Call, CallKey, MethodFlag, Outcome
-from concoord_ray.protocol.owners import Owner
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
-from concoord_ray.store.keys import UsedKey, WaitingKey
+from concoord_ray.store.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.store.sessions import Answer, Session
 from concoord_ray.store.table import FAMILY_METHODS, raised, refuse, value
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.roles import memory, precedence
-from concoord_ray.roles.precedence import CpuWaits, make_expendable, take_precedence
+from concoord_ray.roles import memory, process_priority
+from concoord_ray.roles.process_priority import CpuWaits, make_expendable, take_precedence
 
 GB = 1 << 30
 CHILD = 1 << 23
@@ -17,7 +17,7 @@ CHILD = 1 << 23
 @pytest.fixture
 def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return an empty stand-in for /proc, which also stands for /sys/fs/cgroup."""
-    for module, name in ((precedence, "_PROC"), (memory, "_PROC"), (memory, "_CGROUP")):
+    for module, name in ((process_priority, "_PROC"), (memory, "_PROC"), (memory, "_CGROUP")):
         monkeypatch.setattr(module, name, tmp_path)
     return tmp_path
 

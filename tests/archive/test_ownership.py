@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.archive import standing
+from concoord_ray.archive import ownership
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, Successor
-from concoord_ray.archive.standing import (
+from concoord_ray.archive.ownership import (
     Begin,
     ClaimAfter,
     End,
@@ -83,7 +83,7 @@ def test_the_search_finds_a_planted_fault(
     source = textwrap.dedent(inspect.getsource(getattr(home, function)))
     assert right in source
     planted: dict[str, Any] = {}
-    exec(source.replace(right, wrong), vars(standing), planted)
+    exec(source.replace(right, wrong), vars(ownership), planted)
     monkeypatch.setattr(home, function, planted[function])
     with pytest.raises(Breach, match=f"^{rule}"):
         search((STAND_BY, CALL if rule == "S5" else STAND_BY), 2)
@@ -123,7 +123,7 @@ def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
 ) -> None:
     last = ChainLink(1, LinkKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
-    assert standing.owner_to_join(Place("blue", wish, part), step, seen) == owner
+    assert ownership.owner_to_join(Place("blue", wish, part), step, seen) == owner
 
 
 @pytest.mark.parametrize(("generation", "step"), [(5, Begin), (6, ClaimAfter)])
@@ -167,7 +167,7 @@ def test_a_client_of_an_archive_without_an_owner_waits_for_one_unless_it_is_leav
 def test_a_new_guest_calls_the_owner_from_which_it_has_the_secret() -> None:
     owner = RunInfo("theirs", "id", 0, "id", 1, "3")
     last = ChainLink(1, LinkKind.LOG, owner, 0, 0, 0, members=REGISTRY)
-    place = standing.begun(Place("blue", STAND_BY), Begin(Standing.GUEST, "id", Secret.ASKED), owner, last)
+    place = ownership.begun(Place("blue", STAND_BY), Begin(Standing.GUEST, "id", Secret.ASKED), owner, last)
     assert place.remote_owner == RemoteOwner("theirs", REGISTRY)
 
 

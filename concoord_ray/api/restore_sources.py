@@ -15,7 +15,7 @@ from typing import NamedTuple
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, RunInfo
-from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.cluster.restoring import OnProgress, step
 from concoord_ray.disk.files import (
     checked_target,
@@ -29,7 +29,7 @@ from concoord_ray.disk.files import (
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.saved import SavedState
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import header
 
 #: ``at=`` is refused only if it is more than this far in the future, because the clocks of machines differ a little.

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.archive import moments
+from concoord_ray.archive import point_in_time
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.link import LinkKind, RunInfo, encode_link
-from concoord_ray.archive.moments import state_at
+from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import Batch, encode_message
@@ -94,7 +94,7 @@ class Story:
 @pytest.fixture(params=["this release", "0.1.0"])
 def story(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
     monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
-    monkeypatch.setattr(moments, "AT_ONCE", 1)  # So that a few links of 0.1.0 are read in several parts.
+    monkeypatch.setattr(point_in_time, "AT_ONCE", 1)  # So that a few links of 0.1.0 are read in several parts.
     return Story(Chain(f"file://{tmp_path}", "default"), monkeypatch, is_old=request.param == "0.1.0")
 
 
