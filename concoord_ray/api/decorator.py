@@ -40,7 +40,7 @@ from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.caller.attachment import Attachment, attachment_to, find_attachment, stand_in
-from concoord_ray.caller.reference_counting import Lifeline
+from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import records
@@ -209,12 +209,12 @@ class ReplicatedClass(Generic[P, H_co]):
     def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, texts: dict[str, str]) -> H_co:
         _warn_of_edit(self._cls, creation, info)
         _warn_of_other_arguments(info, texts)
-        lifeline = None
+        counted_ref = None
         if info.name is None and self.chosen.get("lifetime") == "detached":
             attachment.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
         elif info.name is None:
-            lifeline = Lifeline.of_creator(info.object_id, attachment.client)
-        return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, lifeline))
+            counted_ref = CountedReference.of_creator(info.object_id, attachment.client)
+        return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, counted_ref))
 
     def _texts(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
         """Return the texts of what the caller asks for. Only an object with a name can be found to differ."""

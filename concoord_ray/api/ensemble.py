@@ -27,7 +27,7 @@ from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
-from concoord_ray.archive.ownership import Wish
+from concoord_ray.archive.ownership import DesiredState
 from concoord_ray.caller.attachment import ask, ask_any, attachment_to, check_has_members, detach, stand_in
 from concoord_ray.client.listings import all_uses, list_all
 from concoord_ray.client.parts import in_each
@@ -226,8 +226,8 @@ def init(
     settings.update(storage=storage, archive=archive, runtime_env=runtime_env)
     if takeover is not None and type(takeover) is not bool:
         raise ConfigurationError(f"takeover={takeover!r}: give True or False.")
-    wish = None if takeover is None else Wish.STAND_BY if takeover else Wish.CALL
-    return start_or_attach(or_default(name), settings, {}, timeout_s, wish)
+    desired = None if takeover is None else DesiredState.STAND_BY if takeover else DesiredState.CALL
+    return start_or_attach(or_default(name), settings, {}, timeout_s, desired)
 
 
 def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: Any) -> Ensemble:
@@ -241,11 +241,15 @@ def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: 
     This does what ``init`` does with these ``settings``, and no more if no other cluster owns the archive. Raises
     ConfigurationError without an archive, or if the hand-over has not ended after ``timeout_s``. Safe to repeat.
     """
-    return start_or_attach(or_default(name), settings, {}, timeout_s, Wish.OWN)
+    return start_or_attach(or_default(name), settings, {}, timeout_s, DesiredState.OWN)
 
 
 def start_or_attach(
-    name: str, settings: Mapping[str, Any], defaults: Mapping[str, Any], timeout_s: float, wish: Wish | None = None
+    name: str,
+    settings: Mapping[str, Any],
+    defaults: Mapping[str, Any],
+    timeout_s: float,
+    desired: DesiredState | None = None,
 ) -> Ensemble:
     """Implement ``init``. An existing ensemble must agree with ``settings``; ``defaults`` apply only to a new one."""
     given = with_environment(settings)
@@ -258,7 +262,7 @@ def start_or_attach(
     until_s = time.monotonic() + timeout_s
     is_start = records.find_plan(name) is None
     while True:
-        if (plan := _start(name, config, given, wish, until_s)) is None:
+        if (plan := _start(name, config, given, desired, until_s)) is None:
             continue
         try:
             _await_leader(plan, until_s)
@@ -278,27 +282,29 @@ def _warn_once(text: str) -> None:
     logger.warning("%s", text)
 
 
-def _start(name: str, config: Config, given: Mapping[str, Any], wish: Wish | None, until_s: float) -> Plan | None:
+def _start(
+    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+) -> Plan | None:
     """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
 
     Return None if it has an archive, and was stopped meanwhile.
     """
-    by_default = Wish.CALL if switch("takeover") is False else None
+    by_default = DesiredState.CALL if switch("takeover") is False else None
     while True:
         held = _await_end(name, until_s)
         if (run := held.run) is not None:
             check_agreement(run, given)
-        elif (run := _first_run(name, config, given, wish or by_default or Wish.STAND_BY, until_s)) is None:
+        elif (run := _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)) is None:
             continue
-        if wish in (Wish.CALL, Wish.OWN) and run.place is None:
-            what = "take_over()" if wish is Wish.OWN else "takeover=False"
+        if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
+            what = "take_over()" if desired is DesiredState.OWN else "takeover=False"
             raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
         if held.run is not None or records.propose(run, held):  # Else another process was faster.
             break
     plan, is_ours = run.plan, held.run is None
-    if run.place is not None:
+    if run.ownership is not None:
         watch_exit()
-        return desired_state.settle(plan, wish or by_default, until_s, is_ours=is_ours)
+        return desired_state.settle(plan, desired or by_default, until_s, is_ours=is_ours)
     if records.is_running(plan):
         environment.reconciler_of(plan, until_s)
         return plan
@@ -335,18 +341,20 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             return
 
 
-def _first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, until_s: float) -> Run | None:
+def _first_run(
+    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float
+) -> Run | None:
     """Return the run to start, or None if another process has started one meanwhile.
 
     Without an archive, its state comes from the nodes' disks, or else it is empty.
     """
     if config.archive:
-        return first_run(name, config, given, wish, until_s)
+        return first_run(name, config, given, desired, until_s)
     if (run := find_stopped(name, config, until_s)) is None:
         return Run(Plan(name, uuid.uuid4().hex, records.new_secret(), config, next_generation(time.time())))
     run = for_restart(run, given)
     if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
-        return first_run(name, run.plan.config, given, wish, until_s)
+        return first_run(name, run.plan.config, given, desired, until_s)
     if run.has_ended:
         raise ConfigurationError(
             f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "

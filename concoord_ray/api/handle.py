@@ -22,7 +22,7 @@ from typing_extensions import override
 from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.caller.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
 from concoord_ray.caller.object_refs import start_for_ref
-from concoord_ray.caller.reference_counting import Lifeline
+from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client import calls
 from concoord_ray.client.block_context import before_acquire, current_block
 from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
@@ -56,7 +56,7 @@ R = TypeVar("R")
 _READONLY = int(MethodFlag.READONLY)
 
 #: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
-_OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_lifeline"})
+_OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
 
 
 class _Doc:
@@ -362,19 +362,21 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
     if not TYPE_CHECKING:  # For type checkers, ``Lock`` and the like are handles with their own constructors.
 
-        def __new__(cls, _: str, __: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> Handle[T]:
+        def __new__(cls, _: str, __: str, info: ObjectInfo, counted_ref: CountedReference | None = None) -> Handle[T]:
             """Create a handle whose class has the object's operators."""
             if info.is_family:
                 return super().__new__(SpreadHandle if info.ensembles else _FamilyHandle)
             operators = _OPERATORS.intersection(info.methods)
             return super().__new__(_with_operators(operators) if operators else cls)
 
-    def __init__(self, ensemble_name: str, ensemble: str, info: ObjectInfo, lifeline: Lifeline | None = None) -> None:
+    def __init__(
+        self, ensemble_name: str, ensemble: str, info: ObjectInfo, counted_ref: CountedReference | None = None
+    ) -> None:
         self._ensemble_name = ensemble_name
         self._ensemble = ensemble
         self._info = info
-        #: The lifeline keeps an unnamed object alive. It is None if the object exists until it is deleted.
-        self._lifeline = lifeline
+        #: The counted reference keeps an unnamed object alive. It is None if the object exists until it is deleted.
+        self._counted_ref = counted_ref
         pin(info.about.module)
         handled.update(info.ensembles, (ensemble_name,))
         super().__init__()
@@ -398,11 +400,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        lifeline = None if self._lifeline is None else self._lifeline.passed_on(self.concoord_attachment)
-        return Handle, (self._ensemble_name, self._ensemble, self._info, lifeline)
+        counted_ref = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_attachment)
+        return Handle, (self._ensemble_name, self._ensemble, self._info, counted_ref)
 
     def __copy__(self) -> Handle[T]:
-        return Handle(self._ensemble_name, self._ensemble, self._info, self._lifeline)
+        return Handle(self._ensemble_name, self._ensemble, self._info, self._counted_ref)
 
     def __deepcopy__(self, _: object) -> Handle[T]:
         return self.__copy__()
@@ -474,11 +476,11 @@ class Handle(ObjectManager, Reference, Generic[T]):
         """
         ensemble = self.concoord_attachment().plan.ensemble
         if info != self._info and (info.version >= self._info.version or ensemble != self._ensemble):
-            self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._lifeline))
+            self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._counted_ref))
 
     def concoord_become(self, other: Handle[Any]) -> None:
         """Point this handle at the object of ``other``, and give it the methods and operators of ``other``."""
-        before, self._info, self._lifeline = self._info, other._info, other._lifeline
+        before, self._info, self._counted_ref = self._info, other._info, other._counted_ref
         self._ensemble_name, self._ensemble = other._ensemble_name, other._ensemble
         for name in before.methods:
             self.__dict__.pop(name, None)
@@ -517,8 +519,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
                 f"{self!r} belongs to an ensemble that was shut down; the one called {self._ensemble_name!r} now is "
                 f"another. Get the object again with concoord.get(...)."
             )
-        if self._lifeline is not None:
-            self._lifeline.hold(attachment.client)
+        if self._counted_ref is not None:
+            self._counted_ref.hold(attachment.client)
         return attachment
 
 
@@ -681,8 +683,8 @@ _names: dict[str, str] = {}
 def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[Any]:
     """Return a handle for an object that a call has returned. If the object has no name, the handle keeps it alive.
 
-    A result that was read from an ObjectRef comes with a ``token`` (see ``Lifeline``). The token keeps the object alive
-    until the log has recorded that this process has a handle of the object.
+    A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
+    object alive until the log has recorded that this process has a handle of the object.
     """
     if ensemble not in _names:
         _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
@@ -691,13 +693,13 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     name = _names.get(ensemble) or _name_of_lineage(ensemble)
     if info.name is not None:
         return Handle(name, ensemble, info)
-    lifeline = Lifeline(info.object_id, token)
+    counted_ref = CountedReference(info.object_id, token)
     known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
-        lifeline.hold(known[0], at_once=True)
+        counted_ref.hold(known[0], at_once=True)
     elif name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
-        threading.Thread(target=_attach_and_hold, args=(lifeline, name, ensemble), daemon=True).start()
-    return Handle(name, ensemble, info, lifeline)
+        threading.Thread(target=_attach_and_hold, args=(counted_ref, name, ensemble), daemon=True).start()
+    return Handle(name, ensemble, info, counted_ref)
 
 
 calls.make_handle = received
@@ -709,11 +711,11 @@ def _name_of_lineage(ensemble: str) -> str:
     return names.pop() if len(names) == 1 else ""
 
 
-def _attach_and_hold(lifeline: Lifeline, name: str, ensemble: str) -> None:
-    """Connect to the ensemble, unless it was shut down, and report that this process uses the ``lifeline``'s object."""
+def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
+    """Connect to the ensemble, unless it was shut down, and report that this process uses the ``counted_ref``'s object."""
     attachment = find_attachment(name, ensemble)
     if attachment is not None and attachment.plan.ensemble == ensemble:
-        lifeline.hold(attachment.client, at_once=True)
+        counted_ref.hold(attachment.client, at_once=True)
 
 
 #: Operators that a handle forwards as calls. ``ObjectManager`` provides ``with``, and a handle is always true.

@@ -128,8 +128,8 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     run = records.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         own = _status_of_guest(run, own)
-    elif run is not None and run.hindrance and run.waits_for != Reason.WRITER:  # That has its own note.
-        own = dataclasses.replace(own, notes=(*own.notes, run.hindrance))
+    elif run is not None and run.obstacle and run.waits_for != Reason.WRITER:  # That has its own note.
+        own = dataclasses.replace(own, notes=(*own.notes, run.obstacle))
     return dataclasses.replace(own, notes=(*own.notes, *starved, *notes_on_ray()))
 
 
@@ -173,7 +173,7 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
     part = "takes over after it" if run.has_members else "is only a client"
     note = f"the members run in another cluster, which owns {archiving.chain_of(plan)}. This one {part}."
-    warnings, notes = (*status.warnings, *warning), (run.hindrance or note, *status.notes)
+    warnings, notes = (*status.warnings, *warning), (run.obstacle or note, *status.notes)
     return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
 
 

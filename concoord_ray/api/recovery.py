@@ -61,7 +61,7 @@ from concoord_ray.errors import (
     Quarantined,
     QuorumLost,
 )
-from concoord_ray.handover.controller import Liaison, recovery_run, wake_liaison
+from concoord_ray.handover.controller import Controller, recovery_run, wake_controller
 from concoord_ray.handover.driver_exit import watch_exit
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
@@ -336,7 +336,7 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
         )
     if plan.config.archive:
         watch_exit()
-        state = Liaison(plan, saved, progress).claim(until_s)
+        state = Controller(plan, saved, progress).claim(until_s)
     else:
         state = build(plan, until_s, saved, progress)
         if state is not None and state.has_quarantines:
@@ -344,7 +344,7 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
     if state is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
     if plan.config.archive:
-        wake_liaison(plan)
+        wake_controller(plan)
     client = attachment_to(plan.name, plan.ensemble, plan.clients_id).client
     client.wait_until_open(max(1.0, until_s - time.monotonic()))
     return state

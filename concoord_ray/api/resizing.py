@@ -153,7 +153,7 @@ def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
     held, tell_at_s = "", 0.0
     while (run := records.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
         now_s = time.monotonic()
-        held = run.hindrance if run.waits_for == Reason.HOLDERS else held
+        held = run.obstacle if run.waits_for == Reason.HOLDERS else held
         if run.waits_for == Reason.HOLDERS and now_s >= tell_at_s:
             logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, held)
             tell_at_s = now_s + _TELL_OF_HOLDERS_S
@@ -171,10 +171,10 @@ def _why_needed(run: Run, node_id: str) -> str:
     plan = run.plan
     if run.phase is Phase.ENDING:
         return ""
-    if run.place is not None and holds_up_drain(run.place, is_cluster_ending(plan.config)):
+    if run.ownership is not None and holds_up_drain(run.ownership, is_cluster_ending(plan.config)):
         if run.is_guest:
             return "its members could still take the archive over"
-        return f"it has not handed its archive over yet{f' ({run.hindrance})' if run.hindrance else ''}"
+        return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
     if run.is_guest:
         return ""
     layout = records.find_layout(plan)

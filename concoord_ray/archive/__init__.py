@@ -44,7 +44,7 @@ on serving. Its generation is far below its successor's, so fencing tokens still
 
 **Between clusters**, the pure ``ownership.next_step`` decides every start, recovery, hand-over and takeover.
 ``handover.observer`` finds out what it asks for, ``handover.controller`` takes the step, and ``handover.desired_state``
-has ``init``, ``take_over`` and ``shutdown`` record a wish and wait. An update goes like this:
+has ``init``, ``take_over`` and ``shutdown`` record a desired state and wait. An update goes like this:
 
 1. The new cluster gets the owner's secret through the bucket (``joining``), and becomes a guest. Its members start,
    wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays never
@@ -57,7 +57,7 @@ has ``init``, ``take_over`` and ``shutdown`` record a wish and wait. An update g
 
 Nothing in the pause waits for a poll. The old leader serves until it can take its last snapshot at once
 (``ChainWriter.may_end``). After the release it sends its clients to the guest's registries (``Moved``), and the first
-to arrive wakes the guest's liaison. A client that misses this asks Ray (``MembersChanged``).
+to arrive wakes the guest's controller. A client that misses this asks Ray (``MembersChanged``).
 
 Meanwhile the old leader, and then the waiting replicas, answer clients' probes with ``HandingOver``: the last moment at
 which the work went on and the bucket had no claim. Clients count their timeouts and their leases from that moment. That

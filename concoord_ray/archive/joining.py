@@ -75,7 +75,7 @@ def find_offers(bucket: Bucket, run_id: str) -> list[Successor]:
     return found
 
 
-class Applicant:
+class JoinRequest:
     """The guest's side: one request for the secret of one run."""
 
     def __init__(self, bucket: Bucket, run_id: str) -> None:
@@ -104,7 +104,7 @@ class Applicant:
             return None
 
 
-class Doorkeeper:
+class RequestHandler:
     """The owner's side: reads the requests to its run."""
 
     def __init__(self, bucket: Bucket, run_id: str, secret: bytes) -> None:

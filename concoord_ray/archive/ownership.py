@@ -1,6 +1,6 @@
 """Decide what a cluster does next about its archive. This does no I/O: ``handover.controller`` looks, asks, and acts.
 
-A cluster's **standing** belongs to its current run, and only goes forward::
+A cluster's **ownership state** belongs to its current run, and only goes forward::
 
     CLIENT        GUEST ──▶ CLAIMING ──▶ OWNER ──▶ RELEASING
 
@@ -8,12 +8,12 @@ Every other change is a ``Begin``: the run is replaced by a new one. That is how
 place of an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
 sessions if the new run has the same ensemble id and secret.
 
-A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's wish by ``requested``, and waits.
+A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state by ``requested``, and waits.
 
-``next_step`` is one function of the ``Place`` that the cluster has recorded and of what it has ``Seen`` since. So a
-process that crashes between two steps, or in one, goes on by asking again. What it has seen may be out of date; the
-put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_ownership.py`` searches all states of three
-clusters for a breach of these rules:
+``next_step`` is one function of the ``OwnershipRecord`` that the cluster has recorded and of what it has ``Facts``
+since. So a process that crashes between two steps, or in one, goes on by asking again. What it has seen may be out of
+date; the put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_ownership.py`` searches all
+states of three clusters for a breach of these rules:
 
 - S1. A claim follows a release, or a link whose owner has been silent and does not answer. Only a recovery may depose
   a living run, and only its own cluster's.
@@ -43,7 +43,7 @@ from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Suc
 from concoord_ray.paxos.messages import Role
 
 
-class Standing(str, enum.Enum):
+class OwnershipState(str, enum.Enum):
     """A run's relation to its archive."""
 
     #: It has no members. Its clients call those of another cluster.
@@ -57,7 +57,7 @@ class Standing(str, enum.Enum):
     RELEASING = "releasing"
 
 
-class Wish(str, enum.Enum):
+class DesiredState(str, enum.Enum):
     """The request of a cluster's user."""
 
     #: ``init(takeover=False)``
@@ -131,14 +131,14 @@ class RemoteOwner(msgspec.Struct, frozen=True):
         return cls(run_id, tuple(sorted(each for each in members if each.member.role is Role.REGISTRY)))
 
 
-class Place(msgspec.Struct, frozen=True):
-    """A cluster's record of its own standing and wish."""
+class OwnershipRecord(msgspec.Struct, frozen=True):
+    """A cluster's record of its own ownership state and desired state."""
 
     #: The id of its first run, by which other clusters know it.
     cluster: str
-    wish: Wish
+    desired: DesiredState
     #: Its current run. Both are None before the first.
-    standing: Standing | None = None
+    state: OwnershipState | None = None
     run: RunInfo | None = None
     remote_owner: RemoteOwner | None = None
     #: Where the state of a claiming run comes from, and the number of the link that its claim follows. That number is 0
@@ -153,34 +153,34 @@ class Place(msgspec.Struct, frozen=True):
     @property
     def is_outside(self) -> bool:
         """Whether the cluster is a client or a guest."""
-        return self.standing in (Standing.CLIENT, Standing.GUEST)
+        return self.state in (OwnershipState.CLIENT, OwnershipState.GUEST)
 
     @property
     def is_owner(self) -> bool:
         """Whether the cluster's members serve, and have not been told to release the archive."""
-        return self.standing is Standing.OWNER
+        return self.state is OwnershipState.OWNER
 
     @property
     def is_claiming(self) -> bool:
         """Whether the cluster's members are about to serve."""
-        return self.standing is Standing.CLAIMING
+        return self.state is OwnershipState.CLAIMING
 
     @property
     def has_members(self) -> bool:
         """Whether the cluster has members of its own, which serve or wait."""
-        return self.standing is not Standing.CLIENT
+        return self.state is not OwnershipState.CLIENT
 
     def is_leaving(self, waits_for: str) -> bool:
         """Return whether a shutdown is under way, and does not only wait for the cluster's holders."""
-        return self.wish is Wish.LEAVE and waits_for != Reason.HOLDERS
+        return self.desired is DesiredState.LEAVE and waits_for != Reason.HOLDERS
 
-    def as_owner(self) -> Place:
+    def as_owner(self) -> OwnershipRecord:
         """Return the place of this claiming run once it has begun to serve."""
-        wish = Wish.STAND_BY if self.wish in (Wish.OWN, Wish.RECOVER) else self.wish
-        return Place(self.cluster, wish, Standing.OWNER, self.run)
+        desired = DesiredState.STAND_BY if self.desired in (DesiredState.OWN, DesiredState.RECOVER) else self.desired
+        return OwnershipRecord(self.cluster, desired, OwnershipState.OWNER, self.run)
 
 
-class Seen(Protocol):
+class Facts(Protocol):
     """The facts that a cluster can find out. Most take a request, so ``next_step`` reads only those it needs."""
 
     @property
@@ -241,7 +241,7 @@ class Wait(msgspec.Struct, frozen=True):
 class Begin(msgspec.Struct, frozen=True):
     """Replace the cluster's run, if it has one, by a new run, and remove the old one's members."""
 
-    standing: Standing
+    state: OwnershipState
     #: The new run's ensemble id; empty for a new id.
     ensemble: str
     secret: Secret
@@ -281,97 +281,107 @@ class End(msgspec.Struct, frozen=True):
 Step = Wait | Begin | Follow | AskForHandOver | ClaimAfter | Release | End
 
 
-def next_step(place: Place, seen: Seen) -> Step:
+def next_step(record: OwnershipRecord, seen: Facts) -> Step:
     """Return what the cluster does next."""
-    if place.is_owner:
-        return _as_owner(place, seen)
-    if place.standing is Standing.RELEASING:
-        return _while_releasing(place, seen)
-    if place.is_claiming:
-        return _while_claiming(place, seen)
-    if place.wish is Wish.RECOVER:
-        return _before_recovery(place, seen)
-    if place.wish is Wish.LEAVE and place.remote_owner is not None and not seen.holds_here:
+    if record.is_owner:
+        return _as_owner(record, seen)
+    if record.state is OwnershipState.RELEASING:
+        return _while_releasing(record, seen)
+    if record.is_claiming:
+        return _while_claiming(record, seen)
+    if record.desired is DesiredState.RECOVER:
+        return _before_recovery(record, seen)
+    if record.desired is DesiredState.LEAVE and record.remote_owner is not None and not seen.holds_here:
         return End()
-    if place.standing is Standing.GUEST and not _may_own(place, seen):
-        return _as_client(place)
+    if record.state is OwnershipState.GUEST and not _may_own(record, seen):
+        return _as_client(record)
     last = seen.last
     if last is None or last.kind is LinkKind.RELEASE or (seen.is_silent and not seen.owner_answers):
-        return _without_owner(place, seen)
-    return _beside_owner(place, seen, last)
+        return _without_owner(record, seen)
+    return _beside_owner(record, seen, last)
 
 
-def after(place: Place, step: Follow | ClaimAfter | Release) -> Place:
+def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release) -> OwnershipRecord:
     """Return the place that a run records before it takes a step."""
     if isinstance(step, Follow):
-        return replace(place, remote_owner=step.owner)
+        return replace(record, remote_owner=step.owner)
     if isinstance(step, ClaimAfter):
-        return replace(place, standing=Standing.CLAIMING, remote_owner=None, after_link=step.after_link)
-    return replace(place, standing=Standing.RELEASING, successor=step.successor)
+        return replace(record, state=OwnershipState.CLAIMING, remote_owner=None, after_link=step.after_link)
+    return replace(record, state=OwnershipState.RELEASING, successor=step.successor)
 
 
-def begun(place: Place, step: Begin, run: RunInfo, last: ChainLink | None) -> Place:
+def begun(record: OwnershipRecord, step: Begin, run: RunInfo, last: ChainLink | None) -> OwnershipRecord:
     """Return the place of ``run``, which the cluster begins by this step."""
-    if step.standing is Standing.CLAIMING:
+    if step.state is OwnershipState.CLAIMING:
         after_link = 0 if last is None else last.number
-        return Place(place.cluster, place.wish, step.standing, run, None, step.source, after_link, place.deposed)
-    owner = place.remote_owner
+        return OwnershipRecord(
+            record.cluster, record.desired, step.state, run, None, step.source, after_link, record.deposed
+        )
+    owner = record.remote_owner
     if last and step.secret is Secret.ASKED:
         owner = RemoteOwner.of(last.owner.run_id, last.members)
-    return Place(place.cluster, place.wish, step.standing, run, owner)
+    return OwnershipRecord(record.cluster, record.desired, step.state, run, owner)
 
 
-def owner_to_join(place: Place, step: Step, seen: Seen) -> str:
+def owner_to_join(record: OwnershipRecord, step: Step, seen: Facts) -> str:
     """Return the id of the run whose guest the cluster is going to be because of this step; empty if there is none."""
-    if isinstance(step, Begin) and step.standing is Standing.GUEST and seen.last is not None:
+    if isinstance(step, Begin) and step.state is OwnershipState.GUEST and seen.last is not None:
         return seen.last.owner.run_id
-    if isinstance(step, Release) and step.successor and place.is_owner and _may_own(place, seen):
+    if isinstance(step, Release) and step.successor and record.is_owner and _may_own(record, seen):
         return step.successor.run_id
     return ""
 
 
-def requested(place: Place, waits_for: str, wish: Wish | None) -> Wish:
-    """Return the cluster's wish after a user's request. None is an ``init`` that does not mention ``takeover``."""
-    if wish is Wish.LEAVE:
-        return wish
-    if place.wish is Wish.LEAVE and not place.is_leaving(waits_for):  # It has only stayed for its holders.
-        return wish or Wish.STAND_BY
-    if wish is Wish.OWN and place.wish in (Wish.CALL, Wish.STAND_BY) and not place.is_owner:
-        return wish
-    return Wish.STAND_BY if (place.wish, wish) == (Wish.CALL, Wish.STAND_BY) else place.wish
+def requested(record: OwnershipRecord, waits_for: str, desired: DesiredState | None) -> DesiredState:
+    """Return the cluster's desired state after a user's request. None is an ``init`` that does not mention ``takeover``."""
+    if desired is DesiredState.LEAVE:
+        return desired
+    if record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for):  # It has only stayed for its holders.
+        return desired or DesiredState.STAND_BY
+    if (
+        desired is DesiredState.OWN
+        and record.desired in (DesiredState.CALL, DesiredState.STAND_BY)
+        and not record.is_owner
+    ):
+        return desired
+    return (
+        DesiredState.STAND_BY
+        if (record.desired, desired) == (DesiredState.CALL, DesiredState.STAND_BY)
+        else record.desired
+    )
 
 
-def withdrawn(place: Place, wish: Wish | None, earlier: Wish) -> Wish:
-    """Return the cluster's wish after a request has failed. ``earlier`` is the wish before that request.
+def withdrawn(record: OwnershipRecord, desired: DesiredState | None, earlier: DesiredState) -> DesiredState:
+    """Return the cluster's desired state after a request has failed. ``earlier`` is the desired state before that request.
 
     A ``take_over`` must not take effect at some later time. A shutdown can be taken back until the release begins.
     """
-    if place.wish is wish is Wish.OWN:
-        return Wish.CALL if earlier is Wish.CALL and place.is_outside else Wish.STAND_BY
-    return earlier if place.wish is wish is Wish.LEAVE and place.is_owner else place.wish
+    if record.desired is desired is DesiredState.OWN:
+        return DesiredState.CALL if earlier is DesiredState.CALL and record.is_outside else DesiredState.STAND_BY
+    return earlier if record.desired is desired is DesiredState.LEAVE and record.is_owner else record.desired
 
 
-def is_fulfilled(place: Place, waits_for: str, wish: Wish | None) -> bool:
-    """Return whether an ``init`` or a ``take_over`` with this wish may return."""
-    return place.is_owner or (waits_for == Reason.SETTLED and wish is not Wish.OWN)
+def is_fulfilled(record: OwnershipRecord, waits_for: str, desired: DesiredState | None) -> bool:
+    """Return whether an ``init`` or a ``take_over`` with this desired state may return."""
+    return record.is_owner or (waits_for == Reason.SETTLED and desired is not DesiredState.OWN)
 
 
-def holds_up_drain(place: Place, is_drained: bool) -> bool:
+def holds_up_drain(record: OwnershipRecord, is_drained: bool) -> bool:
     """Return whether a drain has to wait, because the cluster is giving up the archive or has yet to."""
-    return place.standing is Standing.RELEASING or (is_drained and place.has_members)
+    return record.state is OwnershipState.RELEASING or (is_drained and record.has_members)
 
 
-def _may_own(place: Place, seen: Seen) -> bool:
-    return place.wish not in (Wish.CALL, Wish.LEAVE) and not seen.is_drained
+def _may_own(record: OwnershipRecord, seen: Facts) -> bool:
+    return record.desired not in (DesiredState.CALL, DesiredState.LEAVE) and not seen.is_drained
 
 
-def _as_client(place: Place) -> Begin:
-    assert place.run is not None
-    return Begin(Standing.CLIENT, place.run.ensemble, Secret.KEPT)
+def _as_client(record: OwnershipRecord) -> Begin:
+    assert record.run is not None
+    return Begin(OwnershipState.CLIENT, record.run.ensemble, Secret.KEPT)
 
 
-def _shares_clients(place: Place, other: RunInfo) -> bool:
-    return place.run is not None and (place.run.ensemble, place.run.secret_id) == (other.ensemble, other.secret_id)
+def _shares_clients(record: OwnershipRecord, other: RunInfo) -> bool:
+    return record.run is not None and (record.run.ensemble, record.run.secret_id) == (other.ensemble, other.secret_id)
 
 
 def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
@@ -380,119 +390,121 @@ def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
     return run.ensemble == owner.ensemble and run.generation > owner.generation and keeps_as_long
 
 
-def _is_reserved(place: Place, seen: Seen, release: ChainLink) -> bool:
+def _is_reserved(record: OwnershipRecord, seen: Facts, release: ChainLink) -> bool:
     """Return whether a released archive is still to be left to another cluster."""
-    is_for_other = release.successor is not None and release.successor.cluster != place.cluster
+    is_for_other = release.successor is not None and release.successor.cluster != record.cluster
     return is_for_other and (not seen.is_silent or seen.successor_is_busy)
 
 
-def _await_successor(place: Place, release: ChainLink) -> Follow | Wait:
+def _await_successor(record: OwnershipRecord, release: ChainLink) -> Follow | Wait:
     """Have the clients connect to the successor's members already, so that they are served as soon as one leads."""
     successor = release.successor
-    if successor is not None and successor.run_id and _shares_clients(place, release.owner):
-        return _following(place, successor.run_id, successor.members) or Wait(Reason.SUCCESSOR)
+    if successor is not None and successor.run_id and _shares_clients(record, release.owner):
+        return _following(record, successor.run_id, successor.members) or Wait(Reason.SUCCESSOR)
     return Wait(Reason.SUCCESSOR)
 
 
-def _following(place: Place, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
+def _following(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
     """Return the step that points the clients at these members, or None if there is nothing new to tell them."""
-    owner, known = RemoteOwner.of(run_id, members), place.remote_owner
+    owner, known = RemoteOwner.of(run_id, members), record.remote_owner
     is_known = known is not None and known.run_id == run_id and owner.registries in ((), known.registries)
     return None if is_known else Follow(owner)
 
 
-def _is_own(place: Place, link: ChainLink | None) -> bool:
-    return link is not None and place.run is not None and link.owner.run_id == place.run.run_id
+def _is_own(record: OwnershipRecord, link: ChainLink | None) -> bool:
+    return link is not None and record.run is not None and link.owner.run_id == record.run.run_id
 
 
-def _as_owner(place: Place, seen: Seen) -> Step:
+def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
     if seen.writing is Writing.OVER:
-        return _as_client(place)
+        return _as_client(record)
     if seen.writing is Writing.HINDERED:  # A release would stop the calls, and could not be written.
         return Wait(Reason.WRITER)
     if seen.asked_by is not None:
         return Release(seen.asked_by)
-    if _may_own(place, seen):
+    if _may_own(record, seen):
         return Wait(Reason.SETTLED)
-    if seen.ready_guest is None and place.wish is not Wish.LEAVE and seen.delays_drain:
+    if seen.ready_guest is None and record.desired is not DesiredState.LEAVE and seen.delays_drain:
         return Wait(Reason.HOLDERS)
     return Release(seen.ready_guest)
 
 
-def _while_releasing(place: Place, seen: Seen) -> Step:
+def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
     last = seen.last
-    if last is not None and _is_own(place, last) and last.kind is LinkKind.RELEASE:
-        return _await_successor(place, last) if _is_reserved(place, seen, last) else _as_client(place)
-    is_succeeded = last is not None and not _is_own(place, last) and _shares_clients(place, last.owner)
-    if last is not None and is_succeeded and (step := _following(place, last.owner.run_id, last.members)):
+    if last is not None and _is_own(record, last) and last.kind is LinkKind.RELEASE:
+        return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
+    is_succeeded = last is not None and not _is_own(record, last) and _shares_clients(record, last.owner)
+    if last is not None and is_succeeded and (step := _following(record, last.owner.run_id, last.members)):
         return step
-    return _as_client(place) if seen.writing is Writing.OVER else Release(place.successor)
+    return _as_client(record) if seen.writing is Writing.OVER else Release(record.successor)
 
 
-def _while_claiming(place: Place, seen: Seen) -> Step:
+def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
     last = seen.last
-    if _is_own(place, last):
-        return ClaimAfter(place.after_link)
+    if _is_own(record, last):
+        return ClaimAfter(record.after_link)
     number = 0 if last is None else last.number
-    is_vacant = number == place.after_link or (last is not None and last.owner.run_id == place.deposed)
-    if is_vacant and _may_own(place, seen):
+    is_vacant = number == record.after_link or (last is not None and last.owner.run_id == record.deposed)
+    if is_vacant and _may_own(record, seen):
         return ClaimAfter(number)
-    return End() if place.wish is Wish.RECOVER else _as_client(place)
+    return End() if record.desired is DesiredState.RECOVER else _as_client(record)
 
 
-def _before_recovery(place: Place, seen: Seen) -> Step:
+def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
     if seen.is_drained:
         return Wait(Reason.VACANCY)
     last = seen.last
     if last is not None and last.kind is LinkKind.RELEASE:
-        if _is_reserved(place, seen, last):
+        if _is_reserved(record, seen, last):
             return Wait(Reason.SUCCESSOR)
-    elif last is not None and last.owner.run_id != place.deposed:
+    elif last is not None and last.owner.run_id != record.deposed:
         if seen.owner_answers:
             return End()
         if not seen.is_silent:
             return Wait(Reason.SILENCE)
-    return Begin(Standing.CLAIMING, "", Secret.NEW, last.owner.generation if last else 0, source=Source.RECOVERY)
+    return Begin(OwnershipState.CLAIMING, "", Secret.NEW, last.owner.generation if last else 0, source=Source.RECOVERY)
 
 
-def _without_owner(place: Place, seen: Seen) -> Step:
+def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     """Decide for a cluster that finds the archive empty or released, or its owner gone."""
-    last, run = seen.last, place.run
+    last, run = seen.last, record.run
     is_released = last is not None and last.kind is LinkKind.RELEASE
-    if last is not None and is_released and _is_reserved(place, seen, last):
-        return _await_successor(place, last)
-    if not _may_own(place, seen):
-        return End() if place.wish is Wish.LEAVE else Wait(Reason.VACANCY)
+    if last is not None and is_released and _is_reserved(record, seen, last):
+        return _await_successor(record, last)
+    if not _may_own(record, seen):
+        return End() if record.desired is DesiredState.LEAVE else Wait(Reason.VACANCY)
     if run is None and not is_released and seen.has_disks:
-        return Begin(Standing.CLAIMING, "", Secret.KEPT, last.owner.generation if last else 0, source=Source.DISKS)
+        return Begin(
+            OwnershipState.CLAIMING, "", Secret.KEPT, last.owner.generation if last else 0, source=Source.DISKS
+        )
     if last is None:  # An archive that is deleted under a guest is written again by its owner.
-        return Wait(Reason.SILENCE) if run else Begin(Standing.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
+        return Wait(Reason.SILENCE) if run else Begin(OwnershipState.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
     owner = last.owner
-    if is_released and run is not None and place.standing is Standing.GUEST and _may_follow(run, owner):
+    if is_released and run is not None and record.state is OwnershipState.GUEST and _may_follow(run, owner):
         return ClaimAfter(last.number)
     ensemble = owner.ensemble if is_released else ""  # Without a release, the last calls may be missing.
     secret = Secret.KEPT if run is not None and run.ensemble == ensemble else Secret.NEW
     retention_s = 0.0 if run is None else owner.retention_s
-    return Begin(Standing.CLAIMING, ensemble, secret, owner.generation, retention_s)
+    return Begin(OwnershipState.CLAIMING, ensemble, secret, owner.generation, retention_s)
 
 
-def _beside_owner(place: Place, seen: Seen, last: ChainLink) -> Step:
+def _beside_owner(record: OwnershipRecord, seen: Facts, last: ChainLink) -> Step:
     """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
-    owner, run = last.owner, place.run
-    standing = Standing.GUEST if _may_own(place, seen) else Standing.CLIENT
-    asks = standing is Standing.GUEST and place.wish is Wish.OWN
-    if run is None or not _shares_clients(place, owner):
-        if place.wish is Wish.LEAVE:
+    owner, run = last.owner, record.run
+    state = OwnershipState.GUEST if _may_own(record, seen) else OwnershipState.CLIENT
+    asks = state is OwnershipState.GUEST and record.desired is DesiredState.OWN
+    if run is None or not _shares_clients(record, owner):
+        if record.desired is DesiredState.LEAVE:
             return End()
         if not seen.owner_answers:
             return Wait(Reason.SILENCE)
         if not seen.can_call_owner:
             return AskForHandOver() if asks else End()
-        return Begin(standing, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
-    if step := _following(place, owner.run_id, last.members):
+        return Begin(state, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
+    if step := _following(record, owner.run_id, last.members):
         return step
-    if place.wish is Wish.LEAVE:
+    if record.desired is DesiredState.LEAVE:
         return Wait(Reason.HOLDERS)
-    if standing is Standing.GUEST and not (place.standing is standing and _may_follow(run, owner)):
-        return Begin(standing, owner.ensemble, Secret.KEPT, owner.generation, owner.retention_s)
+    if state is OwnershipState.GUEST and not (record.state is state and _may_follow(run, owner)):
+        return Begin(state, owner.ensemble, Secret.KEPT, owner.generation, owner.retention_s)
     return AskForHandOver() if asks else Wait(Reason.SETTLED)

@@ -33,12 +33,12 @@ _HANDOVER_S = 0.5
 _POLL_S = 0.002
 
 _numbers = itertools.count(1)
-#: The objects for which this process has sent a token (see ``Lifeline``) that another process may still hold.
+#: The objects for which this process has sent a token (see ``CountedReference``) that another process may still hold.
 _tokens_out: set[HandleRef] = set()
 
 
-class Lifeline:
-    """Keeps an unnamed object alive. The object's handle, the handle's methods and calls in flight share one lifeline.
+class CountedReference:
+    """Keeps an unnamed object alive. The object's handle, the handle's methods and calls in flight share one counted reference.
 
     A process that has used a handle keeps the object until its last handle is gone; the log records who keeps what
     (``store.sessions``). The creator keeps its object from the beginning, at no extra cost.
@@ -75,17 +75,19 @@ class Lifeline:
         self._finalizer: Finalizer | None = None
         self._pid = os.getpid()
         self._lock = threading.RLock()  # A finalizer may use the same handle.
-        _lifelines.add(self)
+        _counted_refs.add(self)
 
     @classmethod
-    def of_creator(cls, object_id: int, client: Client) -> Lifeline:
-        """Return the lifeline of an object that this process has just created."""
-        lifeline = cls(object_id)
-        lifeline._finalizer = client.finalize(lifeline, partial(client.tracker.unused.append, lifeline._handle_ref))
-        return lifeline
+    def of_creator(cls, object_id: int, client: Client) -> CountedReference:
+        """Return the counted reference of an object that this process has just created."""
+        counted_ref = cls(object_id)
+        counted_ref._finalizer = client.finalize(
+            counted_ref, partial(client.tracker.unused.append, counted_ref._handle_ref)
+        )
+        return counted_ref
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Lifeline, (self._handle_ref.object_id, self._sent_token)
+        return CountedReference, (self._handle_ref.object_id, self._sent_token)
 
     def hold(self, client: Client, *, at_once: bool = False) -> None:
         """Record in the log that this process has a handle of the object, unless that is recorded already.
@@ -105,8 +107,8 @@ class Lifeline:
             elif self._registration is not None and isinstance(self._registration.ending, Reply):
                 self._received_token = None
 
-    def passed_on(self, attachment: Callable[[], Attachment]) -> Lifeline | None:
-        """Return the lifeline to put into a pickle of the handle, or None if the object is kept until it is deleted.
+    def passed_on(self, attachment: Callable[[], Attachment]) -> CountedReference | None:
+        """Return the counted reference to put into a pickle of the handle, or None if the object is kept until it is deleted.
 
         Waits until the ensemble has recorded that the handle is being passed on. Raises QuorumLost if there is no
         leader: then the handle cannot be passed on.
@@ -164,7 +166,7 @@ def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
     return isinstance(call.ending, Reply)
 
 
-_lifelines: WeakSet[Lifeline] = WeakSet()
+_counted_refs: WeakSet[CountedReference] = WeakSet()
 
 
 def _let_go(client: Client, handle_ref: HandleRef) -> None:
@@ -182,8 +184,8 @@ def _drop_tokens() -> None:
 
     Then wait briefly, so that processes that have just received handles can record those handles in the log.
     """
-    for lifeline in tuple(_lifelines):
-        lifeline._sent_token = lifeline._received_token = None
+    for counted_ref in tuple(_counted_refs):
+        counted_ref._sent_token = counted_ref._received_token = None
     until_s = time.monotonic() + _HANDOVER_S
     while _tokens_out and time.monotonic() < until_s:
         time.sleep(_POLL_S)
@@ -196,7 +198,7 @@ def _keep_for_child() -> None:
     The child has copies of the handles, and these copies are not counted. So the objects exist until they are deleted
     explicitly.
     """
-    handle_refs = tuple(lifeline._handle_ref for lifeline in tuple(_lifelines))
+    handle_refs = tuple(counted_ref._handle_ref for counted_ref in tuple(_counted_refs))
     for attachment in attachments() if handle_refs else ():
         client = attachment.client
         if not _is_confirmed(client, _keep(client, Keeping.FOR_GOOD, handle_refs), client.boot.config.cancel_timeout_s):
@@ -204,8 +206,8 @@ def _keep_for_child() -> None:
 
 
 def _forget_in_child() -> None:
-    """Forget all lifelines in a forked child, which must not touch Ray's references."""
-    _lifelines.clear()
+    """Forget all counted references in a forked child, which must not touch Ray's references."""
+    _counted_refs.clear()
     _tokens_out.clear()
 
 

@@ -91,7 +91,7 @@ def _uses(name: str, limit: int) -> Any:
     return msgspec.to_builtins(ensemble.ps(ensemble=name, limit=limit))
 
 
-class Observer:
+class Poller:
     """Calls ``look`` repeatedly on a thread of its own, but only as long as somebody keeps calling ``latest``."""
 
     def __init__(self, look: Callable[[], Any]) -> None:
@@ -100,7 +100,7 @@ class Observer:
         #: The last result and its time, None before the first.
         self._seen: tuple[Any, float] | None = None
         self._error = ""
-        threading.Thread(target=self._run, name="concoord-observer", daemon=True).start()
+        threading.Thread(target=self._run, name="concoord-poller", daemon=True).start()
 
     def latest(self) -> dict[str, Any]:
         """Return the last result, its age in seconds, and the error if the latest attempt failed."""
@@ -133,8 +133,8 @@ class PageData:
         events: Callable[[], Sequence[LoggedEvent]],
     ) -> None:
         self._name = name
-        self._status = Observer(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})
-        self._uses = Observer(uses)
+        self._status = Poller(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})
+        self._uses = Poller(uses)
 
     def as_json(self) -> bytes:
         """Return the data as JSON."""

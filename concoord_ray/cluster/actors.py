@@ -254,7 +254,7 @@ class RayDiscovery(Discovery):
         if run is None:
             return {}
         self._plan = run.plan
-        owner = None if self._is_member or run.place is None else run.place.remote_owner
+        owner = None if self._is_member or run.ownership is None else run.ownership.remote_owner
         last, self._run_id = self._run_id, (owner or run.plan).run_id
         if last not in (None, self._run_id):
             raise MembersChanged
@@ -368,9 +368,9 @@ class RoleActor:
         from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
-        from concoord_ray.roles.process_priority import take_precedence  # noqa: PLC0415
+        from concoord_ray.roles.process_priority import raise_priority  # noqa: PLC0415
 
-        take_precedence()
+        raise_priority()
         CONSOLE.take_over()
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
         decoded = msgspec.msgpack.decode(boot, type=Boot)
@@ -543,15 +543,15 @@ class ReplicaActor(RoleActor):
             self._waking = asyncio.get_running_loop().create_task(self._keep_waking())
 
     async def _keep_waking(self) -> None:
-        """Wake the liaison when clients come to a guest's replica, since the owner has then released the archive."""
+        """Wake the controller when clients come to a guest's replica, since the owner has then released the archive."""
         is_called = (await self._replica()).is_called
         while await is_called.wait():
             is_called.clear()
             try:
-                if liaison := await asyncio.to_thread(find_actor, Plan.of(self._boot).liaison_name):
-                    liaison.wake.remote()
+                if controller := await asyncio.to_thread(find_actor, Plan.of(self._boot).controller_name):
+                    controller.wake.remote()
             except Exception as error:  # Ray raises various errors while its GCS is away.
-                logger.info("cannot wake the liaison (%s); it looks by itself soon", error)
+                logger.info("cannot wake the controller (%s); it looks by itself soon", error)
 
     async def replay(self, key: str, saved: SavedState, timeout_s: float) -> bytes:
         """Replay ``saved`` on another thread, and return the resulting snapshot. The replica's state is not changed."""

@@ -193,10 +193,10 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
 
     Unless ``following`` is given, a release of the run's archive is tried briefly.
     """
-    if not records.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its liaison.
+    if not records.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its controller.
         sweep(plan.name)
         return
-    actors.kill(plan.liaison_name)
+    actors.kill(plan.controller_name)
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:

@@ -39,7 +39,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, STAYS_ON_HEAD, EventKind, Meter, log_event
-from concoord_ray.roles.process_priority import take_precedence
+from concoord_ray.roles.process_priority import raise_priority
 
 logger = logging.getLogger(__name__)
 
@@ -230,7 +230,7 @@ class ReconcilerActor:
     """The Ray actor around ``Reconciler``. It has the members' environment, and the actors it creates inherit that."""
 
     def __init__(self, boot: bytes) -> None:
-        take_precedence()
+        raise_priority()
         self._plan = plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"reconciler of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()

@@ -17,7 +17,7 @@ So if one process gives up a start while another finishes it, exactly one of the
 the name over in one step, so no other ensemble can take it in between. And the record of a stopped ensemble is not
 deleted: its last value says "nothing".
 
-With an archive, the name also passes from one run directly to the next while the cluster changes its standing
+With an archive, the name also passes from one run directly to the next while the cluster changes its ownership state
 (``succeed``). These runs have the same ``first_run_id``.
 
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
@@ -45,7 +45,7 @@ from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.directory import Boot, Directory, MemberReport
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.ownership import Place
+    from concoord_ray.archive.ownership import OwnershipRecord
 
 #: Ray's namespace for every actor and record of every ensemble of a cluster.
 NAMESPACE = "concoord"
@@ -142,9 +142,9 @@ class Plan(msgspec.Struct, frozen=True):
         return self.actor_name(Role.CLIENT, "reconciler")
 
     @property
-    def liaison_name(self) -> str:
-        """The name of the liaison's actor in Ray. Only runs with an archive have one, which outlives each of them."""
-        return f"{self.name}:{self.first_run_id}:liaison"
+    def controller_name(self) -> str:
+        """The name of the controller's actor in Ray. Only runs with an archive have one, which outlives each of them."""
+        return f"{self.name}:{self.first_run_id}:controller"
 
     @property
     def group_name(self) -> str:
@@ -152,9 +152,9 @@ class Plan(msgspec.Struct, frozen=True):
         return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
 
     def has_actor(self, actor_name: str) -> bool:
-        """Return whether an actor name belongs to this run, which may share its gateways and liaison."""
+        """Return whether an actor name belongs to this run, which may share its gateways and controller."""
         own = f"{self.name}:{self.ensemble}:{self.run_id}:", self.actor_name(Role.GATEWAY, "")
-        return actor_name.startswith(own) or actor_name == self.liaison_name
+        return actor_name.startswith(own) or actor_name == self.controller_name
 
     def has_group(self, group_name: str) -> bool:
         """Return whether the name of a placement group belongs to this run."""
@@ -201,11 +201,11 @@ class Run(msgspec.Struct, frozen=True):
     #: Whether this run restarts from disks whose newest view has ``View.is_last`` set. Such a run serves no calls, and
     #: can only release its archive.
     has_ended: bool = False
-    #: ``place``, as bytes: its classes would slow the first call of every process, also without an archive.
-    encoded_place: bytes = b""
-    #: The ``Reason`` for which the liaison waits in this place, if it waits; and that, or its last error, in words.
+    #: ``ownership``, as bytes: its classes would slow the first call of every process, also without an archive.
+    encoded_ownership: bytes = b""
+    #: The ``Reason`` for which the controller waits in this place, if it waits; and that, or its last error, in words.
     waits_for: str = ""
-    hindrance: str = ""
+    obstacle: str = ""
     protocol: int = PROTOCOL_VERSION
     #: The replicas and registries, as each has reported itself at its last start. These are only hints.
     started: tuple[MemberReport, ...] = ()
@@ -218,42 +218,42 @@ class Run(msgspec.Struct, frozen=True):
         return Directory(tuple(each for each in self.started if (each.member.role, each.member.index) in members))
 
     @property
-    def place(self) -> Place | None:
+    def ownership(self) -> OwnershipRecord | None:
         """The cluster's place towards the archive; None without one. A run is ``STARTING`` until it is the owner."""
-        if not self.encoded_place:
+        if not self.encoded_ownership:
             return None
-        from concoord_ray.archive.ownership import Place  # noqa: PLC0415
+        from concoord_ray.archive.ownership import OwnershipRecord  # noqa: PLC0415
 
-        return msgspec.msgpack.decode(self.encoded_place, type=Place)
+        return msgspec.msgpack.decode(self.encoded_ownership, type=OwnershipRecord)
 
-    def at(self, place: Place) -> Run:
+    def at(self, ownership: OwnershipRecord) -> Run:
         """Return this run in another place."""
-        return replace(self, encoded_place=msgspec.msgpack.encode(place), waits_for="", hindrance="")
+        return replace(self, encoded_ownership=msgspec.msgpack.encode(ownership), waits_for="", obstacle="")
 
     @property
     def is_owner(self) -> bool:
         """Whether the run has an archive, and owns it."""
-        return (place := self.place) is not None and place.is_owner
+        return (ownership := self.ownership) is not None and ownership.is_owner
 
     @property
     def is_claiming(self) -> bool:
         """Whether the run has an archive, and is about to own it."""
-        return (place := self.place) is not None and place.is_claiming
+        return (ownership := self.ownership) is not None and ownership.is_claiming
 
     @property
     def has_members(self) -> bool:
         """Whether the run has members, which only a mere client of another cluster has not."""
-        return (place := self.place) is None or place.has_members
+        return (ownership := self.ownership) is None or ownership.has_members
 
     @property
     def is_guest(self) -> bool:
         """Whether the members of another cluster serve this run's clients. A mere client counts too."""
-        return (place := self.place) is not None and place.is_outside
+        return (ownership := self.ownership) is not None and ownership.is_outside
 
     @property
     def is_leaving(self) -> bool:
         """Whether a shutdown is under way, and does not only wait for the cluster's holders."""
-        return (place := self.place) is not None and place.is_leaving(self.waits_for)
+        return (ownership := self.ownership) is not None and ownership.is_leaving(self.waits_for)
 
 
 class NameRecord(NamedTuple):
@@ -382,7 +382,7 @@ def mark_running(plan: Plan) -> bool:
         if run.phase is not Phase.STARTING:
             return run
         run = replace(run, plan=replace(plan, rescued=None), phase=Phase.RUNNING)
-        return run if run.place is None else run.at(run.place.as_owner())
+        return run if run.ownership is None else run.at(run.ownership.as_owner())
 
     run = _update(plan, running)
     return run is not None and run.phase is Phase.RUNNING
@@ -437,20 +437,20 @@ def succeed(old: Run, new: Run) -> bool:
     """
 
     def succeeded(run: Run) -> Run:
-        if run.place != old.place or run.phase is Phase.ENDING:
+        if run.ownership != old.ownership or run.phase is Phase.ENDING:
             return run
         if new.plan.run_id != run.plan.run_id:
             return replace(new, events=run.events)
-        return replace(run, encoded_place=new.encoded_place, waits_for=new.waits_for, hindrance=new.hindrance)
+        return replace(run, encoded_ownership=new.encoded_ownership, waits_for=new.waits_for, obstacle=new.obstacle)
 
     _update(old.plan, succeeded)
     run = find_run(new.plan)
-    return run is not None and run.place == new.place and run.phase is not Phase.ENDING
+    return run is not None and run.ownership == new.ownership and run.phase is not Phase.ENDING
 
 
-def change_place(run: Run, place: Place) -> bool:
+def change_ownership(run: Run, ownership: OwnershipRecord) -> bool:
     """Move a run to another place, on the terms of ``succeed``."""
-    return succeed(run, run.at(place))
+    return succeed(run, run.at(ownership))
 
 
 def erase(plan: Plan, following: Run | None = None) -> None:

@@ -151,7 +151,7 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
     for setting, value in given.items():
         first = getattr(run.plan.config, setting)
-        if setting == "archive_retention_s" and run.place is not None and value < first:
+        if setting == "archive_retention_s" and run.ownership is not None and value < first:
             logger.warning("%r keeps old states for %g s, and not only for the %g s given here", name, first, value)
         elif value not in (first, size.get(setting, first)):
             text = f"{setting}={size.get(setting, first)!r}, not {value!r}"

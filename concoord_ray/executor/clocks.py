@@ -18,7 +18,7 @@ from types import BuiltinFunctionType, ClassMethodDescriptorType, MethodType
 from typing import Any
 
 from concoord_ray.executor.patches import Assignment, Patch, Redirect
-from concoord_ray.executor.sandbox_scope import asker
+from concoord_ray.executor.sandbox_scope import calling_code
 from concoord_ray.runtime.context import CallContext
 
 #: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.
@@ -79,7 +79,7 @@ def _choosing(replacement: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function that runs ``replacement`` for replicated code, and else the real function."""
 
     def choose(real: Any, /, *args: Any, **kwargs: Any) -> Any:
-        call, _ = asker()
+        call, _ = calling_code()
         return real(*args, **kwargs) if call is None else replacement(call, real, *args, **kwargs)
 
     return choose

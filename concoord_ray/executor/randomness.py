@@ -23,7 +23,7 @@ from hashlib import shake_128, shake_256
 from typing import Any, NamedTuple
 
 from concoord_ray.executor.patches import Assignment, Patch
-from concoord_ray.executor.sandbox_scope import Inside, asker, sandboxed_call
+from concoord_ray.executor.sandbox_scope import Inside, calling_code, sandboxed_call
 from concoord_ray.runtime.context import CallContext
 
 _SEED_BYTES = 32
@@ -76,7 +76,7 @@ def draws_of(call: CallContext) -> Draws:
 
 
 def _urandom(real: Any, size: int, /) -> Any:
-    call, package = asker()
+    call, package = calling_code()
     if call is None or not hasattr(size, "__index__") or size < 0:
         return real(size)
     return draws_of(call).take(package, size)
@@ -90,7 +90,7 @@ def _meant(generator: Any) -> Any:
 
 def _seed(generator: Any, seed: Any = None, /) -> None:
     if seed is None:
-        call, package = asker()
+        call, package = calling_code()
         if call is not None:
             seed = int.from_bytes(draws_of(call).take(package, _SEED_BYTES), "little")
     _seed_twister(_meant(generator), seed)
@@ -109,7 +109,7 @@ def _on_global(name: str) -> Callable[..., Any]:
 
 
 #: The builtin functions to redirect, by module and name, each with its replacement.
-CHANCE_FUNCTIONS = {
+RANDOM_FUNCTIONS = {
     (os, "urandom"): _urandom,
     **{(random, name): _on_global(name) for name in ("random", "getrandbits")},
 }
@@ -121,7 +121,7 @@ def redirect_drawing(function: Any) -> Patch:
     return Assignment(_GLOBAL, function.__name__, function)
 
 
-def chance_patches() -> Iterator[Patch]:
+def random_patches() -> Iterator[Patch]:
     """Yield the patches of the class ``random.Random``."""
     yield Assignment(_TWISTER, "seed", _seed)
     for name in ("getstate", "setstate"):

@@ -19,11 +19,11 @@ from typing import Any
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
 from concoord_ray.executor.patches import Assignment, Patch, Redirect
 from concoord_ray.executor.randomness import (
-    CHANCE_FUNCTIONS,
+    RANDOM_FUNCTIONS,
     SEEDINGS,
     Seeding,
-    chance_patches,
     draws_of,
+    random_patches,
     redirect_drawing,
 )
 from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
@@ -43,7 +43,7 @@ class Sandbox:
         self._thread = self._depth = 0
         self._patches: list[Patch] = []
         #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
-        self._functions = {**CLOCK_FUNCTIONS, **CHANCE_FUNCTIONS}
+        self._functions = {**CLOCK_FUNCTIONS, **RANDOM_FUNCTIONS}
         #: The ``id`` of each bound method among the patches.
         self._bound: set[int] = set()
         #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
@@ -111,7 +111,7 @@ class Sandbox:
         """Make the patches, and look for what the modules that were imported outside have brought."""
         if not self._patches:
             importing = Assignment(_IMPORTER, "_find_and_load", self._noticing(_IMPORTER._find_and_load))
-            self._patches = [*clock_patches(), *chance_patches(), importing]
+            self._patches = [*clock_patches(), *random_patches(), importing]
         for module, name in list(self._functions):
             function = getattr(module, name)
             if type(function) is BuiltinFunctionType and function.__name__ == name:

@@ -13,7 +13,7 @@ from threading import get_ident
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, executing
 
-#: These modules only pass a request on, so the asker is whoever called them.
+#: These modules only pass a request on, so the calling code is whoever called them.
 _GO_BETWEENS = frozenset({"random", "secrets", "uuid"})
 #: The packages that write log lines, wait for real time to pass, or draw names that only this process uses.
 _OUTSIDERS = frozenset(
@@ -37,7 +37,7 @@ def sandboxed_call() -> CallContext | None:
     return call if call is not None and call.effects.is_sandboxed else None
 
 
-def asker() -> tuple[CallContext | None, str]:
+def calling_code() -> tuple[CallContext | None, str]:
     """Return the call for which a replaced function runs, and the installed package that has called that function.
 
     The call is None if the real function should run. The package is "" for code that was sent by value. Only the

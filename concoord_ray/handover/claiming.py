@@ -28,7 +28,7 @@ _PROGRESS_INTERVAL_S = 0.5
 _PROBE_TIMEOUT_S, _PROBES_AT_ONCE = 3.0, 32
 
 
-class Overtaken(ConfigurationError):
+class ClaimLost(ConfigurationError):
     """Another run has written to the archive while this one was starting. Nothing was changed."""
 
 
@@ -86,4 +86,4 @@ def claim(plan: Plan, previous: ChainLink | None, state: Restored | None, report
     chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
     seed, is_restart = b"" if state is None else state.seed, state is None and records.find_view(plan) is not None
     if not chain.claim(run, previous, contacts(reports), seed, is_restart=is_restart):
-        raise Overtaken(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")
+        raise ClaimLost(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")

@@ -1,10 +1,10 @@
 """Take the steps that ``archive.ownership`` chooses for a cluster with an archive.
 
 The process that calls ``init`` or ``recover`` takes the first ones, so that it gets their errors: it begins the first
-run and, if that may claim, makes it the owner. Then the **liaison** goes on, an actor on the head node that outlives
-the cluster's runs. Other processes only record a ``Wish`` for it, and wait.
+run and, if that may claim, makes it the owner. Then the **controller** goes on, an actor on the head node that outlives
+the cluster's runs. Other processes only record a ``DesiredState`` for it, and wait.
 
-The liaison is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
+The controller is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
     ClaimAfter,
+    DesiredState,
     End,
     Follow,
-    Place,
+    OwnershipRecord,
+    OwnershipState,
     Reason,
     Release,
     Secret,
     Source,
-    Standing,
     Wait,
-    Wish,
     next_step,
 )
 from concoord_ray.caller.attachment import attachment_to
@@ -52,7 +52,7 @@ from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.handover import claiming
-from concoord_ray.handover.observer import Look, Lookout
+from concoord_ray.handover.observer import Observation, Observer
 from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import FIRST_PROTOCOL
 from concoord_ray.paxos.membership import Size
@@ -63,7 +63,7 @@ from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.metrics import EventKind, log_event
-from concoord_ray.roles.process_priority import take_precedence
+from concoord_ray.roles.process_priority import raise_priority
 
 logger = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ _ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
 _COPY_TIMEOUT_S = 10.0
 #: How often a guest writes its offer, whose addresses may change, and how long it waits for members that have run.
 _OFFER_INTERVAL_S, _RESTART_TIMEOUT_S = 15.0, 2.0
-#: The time for starting members, and for downloading and restoring the state. After it the liaison tries again.
+#: The time for starting members, and for downloading and restoring the state. After it the controller tries again.
 _START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 30.0, 3600.0
 #: Callers stop waiting for a hand-over once so many attempts to claim have failed.
 _HOPEFUL_CLAIMS = 3
@@ -86,29 +86,29 @@ _OF_CLUSTER = ("acceptors", "replicas", "registries")
 # A cluster's first run.
 
 
-def first_run(name: str, config: Config, given: Mapping[str, Any], wish: Wish, until_s: float) -> Run | None:
+def first_run(name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float) -> Run | None:
     """Return the run with which this cluster begins, or None if another process has begun one meanwhile.
 
     Raises ConfigurationError if no run may begin by ``until_s``.
     """
-    place, lookout = Place(records.new_run_id(), wish), Lookout(name, config)
-    while found := _await_begin(place, lookout, until_s, lambda: records.find_plan(name) is None):
-        step, look = found
+    record, observer = OwnershipRecord(records.new_run_id(), desired), Observer(name, config)
+    while found := _await_begin(record, observer, until_s, lambda: records.find_plan(name) is None):
+        step, seen = found
         if step.source is Source.DISKS:
-            assert look.on_disks is not None
-            run = for_restart(look.on_disks, given)
+            assert seen.on_disks is not None
+            run = for_restart(seen.on_disks, given)
             generation = _generation(step, run.plan.generation)
-            plan = replace(run.plan, generation=generation, first_run_id=place.cluster, is_first=False)
-            return _placed(replace(run, plan=plan), place, step, look.last)
-        inherited = config if look.last is None else _inherited(config, given, look.last)
-        if (planned := _plan_of(step, name, inherited, place.cluster, b"", look.last, until_s)) is not None:
-            return _placed(Run(planned), place, step, look.last)
-        assert look.last is not None
-        now = Look(lookout, None, until_s)
-        is_same_run = now.last and now.last.owner == look.last.owner and now.last.kind is not LinkKind.RELEASE
-        is_in_vain = is_same_run and (now.is_silent or _has_other_url(look.last, config.archive)) and now.owner_answers
+            plan = replace(run.plan, generation=generation, first_run_id=record.cluster, is_first=False)
+            return _with_record(replace(run, plan=plan), record, step, seen.last)
+        inherited = config if seen.last is None else _inherited(config, given, seen.last)
+        if (planned := _plan_of(step, name, inherited, record.cluster, b"", seen.last, until_s)) is not None:
+            return _with_record(Run(planned), record, step, seen.last)
+        assert seen.last is not None
+        now = Observation(observer, None, until_s)
+        is_same_run = now.last and now.last.owner == seen.last.owner and now.last.kind is not LinkKind.RELEASE
+        is_in_vain = is_same_run and (now.is_silent or _has_other_url(seen.last, config.archive)) and now.owner_answers
         if is_in_vain or time.monotonic() > until_s:
-            raise _unanswered(lookout, look.last)
+            raise _unanswered(observer, seen.last)
     return None
 
 
@@ -117,12 +117,12 @@ def _has_other_url(link: ChainLink, url: str) -> bool:
     return link.owner.url not in ("", url)
 
 
-def _unanswered(lookout: Lookout, last: ChainLink) -> ConfigurationError:
+def _unanswered(observer: Observer, last: ChainLink) -> ConfigurationError:
     """Return the error for an owner that runs, and has not answered a request to join."""
-    name, url = lookout.name, lookout.config.archive
+    name, url = observer.name, observer.config.archive
     verdict = f"is a copy of {last.owner.url}/{name}" if _has_other_url(last, url) else "may be a copy of an archive"
     return ConfigurationError(
-        f"{lookout.chain} {verdict}: its ensemble still runs on {_hosts(last)}, and does not answer here. To start "
+        f"{observer.chain} {verdict}: its ensemble still runs on {_hosts(last)}, and does not answer here. To start "
         f"another ensemble from a copy, call concoord.recover({name!r}, source={url!r}, archive=...) with a new "
         f"URL, or '' for none. If it is no copy, see concoord.status({name!r}) there: its head needs the store too."
     )
@@ -133,56 +133,60 @@ def recovery_run(plan: Plan, old: Plan | None, until_s: float) -> Run:
 
     Raises ConfigurationError if another cluster owns the archive.
     """
-    place = Place(plan.first_run_id, Wish.RECOVER, deposed="" if old is None else old.run_id)
-    found = _await_begin(place, Lookout(plan.name, plan.config), until_s, lambda: True)
+    record = OwnershipRecord(plan.first_run_id, DesiredState.RECOVER, deposed="" if old is None else old.run_id)
+    found = _await_begin(record, Observer(plan.name, plan.config), until_s, lambda: True)
     assert found is not None
-    step, look = found
-    return _placed(Run(replace(plan, generation=max(plan.generation, _generation(step)))), place, step, look.last)
+    step, seen = found
+    return _with_record(Run(replace(plan, generation=max(plan.generation, _generation(step)))), record, step, seen.last)
 
 
 def _await_begin(
-    place: Place, lookout: Lookout, until_s: float, is_wanted: Callable[[], bool]
-) -> tuple[Begin, Look] | None:
+    record: OwnershipRecord, observer: Observer, until_s: float, is_wanted: Callable[[], bool]
+) -> tuple[Begin, Observation] | None:
     """Wait until a cluster without a run may begin one. Return None if that is no longer wanted."""
     told, ask_at_s = None, 0.0
     while is_wanted():
-        look = Look(lookout, None, until_s)
-        step, is_late = next_step(place, look), time.monotonic() > until_s
+        seen = Observation(observer, None, until_s)
+        step, is_late = next_step(record, seen), time.monotonic() > until_s
         if isinstance(step, Begin):
-            return step, look
-        if isinstance(step, Wait) and (is_late or (step.reason is Reason.VACANCY and place.wish is not Wish.CALL)):
-            advice = " If it is to stay, add a node, or call 'concoord drain --undo'." if look.is_drained else ""
-            raise ConfigurationError(f"{lookout.name!r} cannot start. {look.explain(step.reason, place.wish)}{advice}")
+            return step, seen
+        if isinstance(step, Wait) and (
+            is_late or (step.reason is Reason.VACANCY and record.desired is not DesiredState.CALL)
+        ):
+            advice = " If it is to stay, add a node, or call 'concoord drain --undo'." if seen.is_drained else ""
+            raise ConfigurationError(
+                f"{observer.name!r} cannot start. {seen.explain(step.reason, record.desired)}{advice}"
+            )
         if isinstance(step, Wait) and step != told:
             level = logging.INFO if step.reason is Reason.SUCCESSOR else logging.WARNING
-            logger.log(level, "%r waits. %s", lookout.name, look.explain(step.reason, place.wish))
+            logger.log(level, "%r waits. %s", observer.name, seen.explain(step.reason, record.desired))
             told = step
         elif isinstance(step, AskForHandOver) and not is_late and time.monotonic() >= ask_at_s:
-            ask_at_s = _ask_for_hand_over(lookout.chain, look, Successor(place.cluster))
+            ask_at_s = _ask_for_hand_over(observer.chain, seen, Successor(record.cluster))
         elif isinstance(step, End) or is_late:
             if ask_at_s:
-                _withdraw_request(lookout.chain)
+                _withdraw_request(observer.chain)
             if is_wanted():  # Otherwise the owner may be a run that this cluster has just started.
-                raise ConfigurationError(_refusal(lookout, look))
+                raise ConfigurationError(_refusal(observer, seen))
         time.sleep(_ROUND_S)
     return None
 
 
-def _refusal(lookout: Lookout, look: Look) -> str:
+def _refusal(observer: Observer, seen: Observation) -> str:
     """Return why this cluster can neither call the archive's owner nor replace it."""
-    assert look.last is not None
-    text = f"{lookout.chain} belongs to an ensemble that runs in another cluster, on {_hosts(look.last)}"
-    if look.can_call_owner:
-        return f"{text}. Call concoord.shutdown({lookout.name!r}) there first, or give another archive=."
-    if look.last.owner.protocol == FIRST_PROTOCOL:
+    assert seen.last is not None
+    text = f"{observer.chain} belongs to an ensemble that runs in another cluster, on {_hosts(seen.last)}"
+    if seen.can_call_owner:
+        return f"{text}. Call concoord.shutdown({observer.name!r}) there first, or give another archive=."
+    if seen.last.owner.protocol == FIRST_PROTOCOL:
         return (
             f"{text}, with release 0.1.0 of concoord_ray, which this cluster can neither call nor ask to hand over. "
-            f"Run 'concoord drain' for each of those nodes, and then call concoord.init({lookout.name!r}) here again."
+            f"Run 'concoord drain' for each of those nodes, and then call concoord.init({observer.name!r}) here again."
         )
     return (
-        f"{text}, with {look.other_version}. So this cluster cannot call it. To take over now, call "
-        f"concoord.take_over({lookout.name!r}) here. Or call concoord.shutdown({lookout.name!r}) there, and then "
-        f"concoord.init({lookout.name!r}) here again."
+        f"{text}, with {seen.other_version}. So this cluster cannot call it. To take over now, call "
+        f"concoord.take_over({observer.name!r}) here. Or call concoord.shutdown({observer.name!r}) there, and then "
+        f"concoord.init({observer.name!r}) here again."
     )
 
 
@@ -203,8 +207,8 @@ def _generation(step: Begin, *known: int) -> int:
     return next_generation(time.time(), (step.above_generation, *known))
 
 
-def _placed(run: Run, place: Place, step: Begin, last: ChainLink | None) -> Run:
-    return run.at(ownership.begun(place, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
+def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: ChainLink | None) -> Run:
+    return run.at(ownership.begun(record, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
 
 
 def _plan_of(
@@ -215,7 +219,7 @@ def _plan_of(
     ``secret`` is that of the run that is replaced. Raises ConfigurationError if there are no nodes for the members, or
     if the nodes' disks have an ensemble that is later than the archive's.
     """
-    has_members, chain = step.standing is not Standing.CLIENT, Chain(config.archive, name)
+    has_members, chain = step.state is not OwnershipState.CLIENT, Chain(config.archive, name)
     if has_members:
         members.await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     on_disks, replaced = find_replaced(config.storage, name) if config.storage and has_members and last else (0, ())
@@ -227,7 +231,7 @@ def _plan_of(
         )
     if step.secret is not Secret.KEPT:
         is_asked = step.secret is Secret.ASKED
-        secret = _join(chain, config.archive, last, step.standing) if last and is_asked else records.new_secret()
+        secret = _join(chain, config.archive, last, step.state) if last and is_asked else records.new_secret()
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:
@@ -242,18 +246,18 @@ def _plan_of(
     return Plan(*identity, None, replaced, data_name, cluster, is_first=step.source is Source.NOTHING)
 
 
-def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:
+def _join(chain: Chain, url: str, link: ChainLink, part: OwnershipState) -> bytes:
     """Ask a link's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
-    from concoord_ray.archive.joining import Applicant  # noqa: PLC0415  # Its ciphers would slow every start.
+    from concoord_ray.archive.joining import JoinRequest  # noqa: PLC0415  # Its ciphers would slow every start.
 
     timeout_s = _COPY_TIMEOUT_S if _has_other_url(link, url) else _ANSWER_TIMEOUT_S
-    applicant, until_s = Applicant(chain.bucket, link.owner.run_id), time.monotonic() + timeout_s
+    join_request, until_s = JoinRequest(chain.bucket, link.owner.run_id), time.monotonic() + timeout_s
     owner, ask_at_s = link.owner, 0.0
-    while (secret := applicant.secret()) is None:
+    while (secret := join_request.secret()) is None:
         if time.monotonic() >= ask_at_s:
             if ask_at_s and (time.monotonic() > until_s or not claiming.members_answer(link.members, owner.ensemble)):
                 return b""
-            applicant.ask()
+            join_request.ask()
             ask_at_s = time.monotonic() + _ASK_AGAIN_S
         if (link := chain.after(link)).kind is LinkKind.RELEASE or link.owner != owner:
             return b""
@@ -261,18 +265,18 @@ def _join(chain: Chain, url: str, link: ChainLink, part: Standing) -> bytes:
     more = "It takes over when that cluster ends; with init(takeover=False) or CONCOORD_TAKEOVER=0 it would only call."
     logger.warning(
         "this cluster joins the ensemble of %s (%s) as a %s. It runs on %s, in the cluster whose head is %s. %s",
-        *(chain, owner.ensemble, part.value, _hosts(link), applicant.head),
-        more if part is Standing.GUEST else "It never takes over.",
+        *(chain, owner.ensemble, part.value, _hosts(link), join_request.head),
+        more if part is OwnershipState.GUEST else "It never takes over.",
     )
     return secret
 
 
-def _ask_for_hand_over(chain: Chain, look: Look, successor: Successor) -> float:
+def _ask_for_hand_over(chain: Chain, seen: Observation, successor: Successor) -> float:
     """Write the request, and return when to write it again."""
     from concoord_ray.archive.joining import ask_for_hand_over  # noqa: PLC0415
 
-    assert look.last is not None
-    ask_for_hand_over(chain.bucket, look.last.owner.run_id, successor)
+    assert seen.last is not None
+    ask_for_hand_over(chain.bucket, seen.last.owner.run_id, successor)
     return time.monotonic() + _ASK_AGAIN_S
 
 
@@ -285,7 +289,7 @@ def _withdraw_request(chain: Chain) -> None:
 # The steps of a cluster that has a run.
 
 
-class Liaison:
+class Controller:
     """Takes one cluster's steps. A new instance goes on after any crash, from the record in Ray's GCS."""
 
     def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = unobserved) -> None:
@@ -298,8 +302,8 @@ class Liaison:
         self._progress = progress
         #: How long a claim waits for its members. Only the actor limits that, since it then looks again.
         self._start_timeout_s = math.inf
-        self._lookout = Lookout(plan.name, plan.config)
-        #: The run whose requests the lookout's doorkeeper reads, and when it reads them next.
+        self._observer = Observer(plan.name, plan.config)
+        #: The run whose requests the observer's request handler reads, and when it reads them next.
         self._served, self._serve_at_s = "", 0.0
         #: This guest's last offer, with the id of the run that it was made to; and when to check it next.
         self._offered: tuple[str, Successor] | None = None
@@ -324,7 +328,7 @@ class Liaison:
                 pause_s, told = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S), ""
             except Exception as error:  # The store, Ray's GCS and the members may all be away for a while.
                 level = logging.INFO if str(error) == told else logging.WARNING
-                logger.log(level, "the liaison of %r tries again: %s", self._plan.name, error)
+                logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
                 told = str(error)
                 with contextlib.suppress(Exception):  # It is in the log.
                     _note(run, "", told)
@@ -341,59 +345,61 @@ class Liaison:
 
     def step(self, run: Run, until_s: float) -> float:
         """Take the next step, and return how long to wait before the one after it."""
-        place = run.place
-        assert place is not None
+        record = run.ownership
+        assert record is not None
         if run.phase is Phase.ENDING:
-            if run.is_guest and place.wish is Wish.LEAVE:  # This actor was interrupted while it removed the run.
+            if (
+                run.is_guest and record.desired is DesiredState.LEAVE
+            ):  # This actor was interrupted while it removed the run.
                 members.destroy(run.plan)
             return _ROUND_S
         self._serve_guests(run)
-        look = Look(self._lookout, run, until_s)
-        step = next_step(place, look)
-        if self._ask_at_s and place.wish is not Wish.OWN:
+        seen = Observation(self._observer, run, until_s)
+        step = next_step(record, seen)
+        if self._ask_at_s and record.desired is not DesiredState.OWN:
             if run.is_guest:
-                _withdraw_request(self._lookout.chain)
+                _withdraw_request(self._observer.chain)
             self._ask_at_s = 0.0
         if isinstance(step, Wait):
-            return self._wait(run, step.reason, look)
+            return self._wait(run, step.reason, seen)
         if isinstance(step, AskForHandOver):
             if time.monotonic() >= self._ask_at_s:
-                successor = self._offer(run, look) if look.can_call_owner else Successor(place.cluster)
-                self._ask_at_s = _ask_for_hand_over(self._lookout.chain, look, successor)
+                successor = self._offer(run, seen) if seen.can_call_owner else Successor(record.cluster)
+                self._ask_at_s = _ask_for_hand_over(self._observer.chain, seen, successor)
             return _HURRIED_S
-        if owner := ownership.owner_to_join(place, step, look):
+        if owner := ownership.owner_to_join(record, step, seen):
             self._announce(owner)
         if isinstance(step, Begin):
-            self._begin(run, step, look)
+            self._begin(run, step, seen)
         elif isinstance(step, End):
-            self._end(run, look)
-        elif records.change_place(run, ownership.after(place, step)):
-            return self._perform(run, step, look, until_s)
+            self._end(run, seen)
+        elif records.change_ownership(run, ownership.after(record, step)):
+            return self._perform(run, step, seen, until_s)
         return 0.0
 
-    def _perform(self, run: Run, step: Follow | ClaimAfter | Release, look: Look, until_s: float) -> float:
+    def _perform(self, run: Run, step: Follow | ClaimAfter | Release, seen: Observation, until_s: float) -> float:
         if isinstance(step, ClaimAfter):
             self._attempts += 1
             is_hopeful = self._attempts <= _HOPEFUL_CLAIMS
             with claiming.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():
-                self._claim(run, step.after_link, look.last, until_s)
+                self._claim(run, step.after_link, seen.last, until_s)
         elif isinstance(step, Release):
             archiving.end_run(run.plan, step.successor)
             if run.is_owner:
                 to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
-                log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._lookout.chain}{to}")
+                log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._observer.chain}{to}")
             return _HURRIED_S
         return 0.0
 
-    def _wait(self, run: Run, reason: Reason, look: Look) -> float:
-        assert run.place is not None
-        hindrance = look.explain(reason, run.place.wish)
+    def _wait(self, run: Run, reason: Reason, seen: Observation) -> float:
+        assert run.ownership is not None
+        obstacle = seen.explain(reason, run.ownership.desired)
         if run.is_guest and run.has_members and reason is Reason.SETTLED:
             try:
-                self._offer(run, look)
+                self._offer(run, seen)
             except ConfigurationError as error:  # Its clients are served all the same.
-                hindrance = f"This cluster is not ready to take over. {error}"
-        _note(run, reason, hindrance)
+                obstacle = f"This cluster is not ready to take over. {error}"
+        _note(run, reason, obstacle)
         if reason is Reason.SUCCESSOR:
             return _HURRIED_S
         is_idle = reason is Reason.VACANCY or (run.is_owner and reason is Reason.SETTLED)
@@ -403,39 +409,42 @@ class Liaison:
         """Stay connected to the directory of the run that owns the archive, and to no other."""
         from concoord_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415  # It would slow every start.
 
-        lookout, is_owner = self._lookout, run.is_owner
-        if lookout.watch is not None and not (is_owner and lookout.watch.plan.run_id == run.plan.run_id):
-            lookout.watch.close()
-            lookout.watch = None
-        if lookout.watch is None and is_owner:
-            lookout.watch = DirectoryWatch(run.plan)
+        observer, is_owner = self._observer, run.is_owner
+        if observer.watch is not None and not (is_owner and observer.watch.plan.run_id == run.plan.run_id):
+            observer.watch.close()
+            observer.watch = None
+        if observer.watch is None and is_owner:
+            observer.watch = DirectoryWatch(run.plan)
 
     def _serve_guests(self, run: Run) -> None:
         """As the owner, answer requests for the secret, and find those for a hand-over."""
-        from concoord_ray.archive.joining import Doorkeeper  # noqa: PLC0415
+        from concoord_ray.archive.joining import RequestHandler  # noqa: PLC0415
 
-        plan, lookout = run.plan, self._lookout
+        plan, observer = run.plan, self._observer
         if not run.is_owner or time.monotonic() < self._serve_at_s:
             return
-        if lookout.doorkeeper is None or self._served != plan.run_id:
-            lookout.doorkeeper, self._served = Doorkeeper(lookout.chain.bucket, plan.run_id, plan.secret), plan.run_id
+        if observer.request_handler is None or self._served != plan.run_id:
+            observer.request_handler, self._served = (
+                RequestHandler(observer.chain.bucket, plan.run_id, plan.secret),
+                plan.run_id,
+            )
         self._serve_at_s = time.monotonic() + _RESTING_S
         with contextlib.suppress(ArchiveUnavailable):  # The leader reports that. A fenced run must still be removed.
-            if lookout.doorkeeper.answer():
+            if observer.request_handler.answer():
                 logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
 
     def _announce(self, owner: str) -> None:
         """Tell a run that this cluster is about to start a guest, so that a shutdown there can wait for it."""
         from concoord_ray.archive.joining import offer  # noqa: PLC0415
 
-        offer(self._lookout.chain.bucket, owner, Successor(self._plan.first_run_id))
+        offer(self._observer.chain.bucket, owner, Successor(self._plan.first_run_id))
 
-    def _offer(self, run: Run, look: Look) -> Successor:
+    def _offer(self, run: Run, seen: Observation) -> Successor:
         """Start the guest's members, and tell the owner where they are, unless that was done just now."""
         from concoord_ray.archive.joining import offer  # noqa: PLC0415
 
-        assert look.last is not None
-        plan, owner, known = run.plan, look.last.owner.run_id, self._offered
+        assert seen.last is not None
+        plan, owner, known = run.plan, seen.last.owner.run_id, self._offered
         if known and (known[0], known[1].run_id) == (owner, plan.run_id) and time.monotonic() < self._offer_at_s:
             return known[1]
         has_offered = known is not None and known[1].run_id == plan.run_id
@@ -444,45 +453,45 @@ class Liaison:
         )
         guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
         unloaded(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
-        offer(self._lookout.chain.bucket, owner, guest)
+        offer(self._observer.chain.bucket, owner, guest)
         self._offered, self._offer_at_s = (owner, guest), time.monotonic() + _OFFER_INTERVAL_S
         return guest
 
-    def _begin(self, run: Run, step: Begin, look: Look) -> None:
-        assert run.place is not None
+    def _begin(self, run: Run, step: Begin, seen: Observation) -> None:
+        assert run.ownership is not None
         old, until_s = run.plan, time.monotonic() + _START_TIMEOUT_S
-        last = None if step.standing is Standing.CLIENT and step.secret is Secret.KEPT else look.last
+        last = None if step.state is OwnershipState.CLIENT and step.secret is Secret.KEPT else seen.last
         plan = _plan_of(step, old.name, old.config, old.first_run_id, old.secret, last, until_s)
-        if plan is not None and records.succeed(run, _placed(Run(plan), run.place, step, last)):
+        if plan is not None and records.succeed(run, _with_record(Run(plan), run.ownership, step, last)):
             self._attempts = 0
             members.remove_succeeded(old, plan)
 
-    def _end(self, run: Run, look: Look) -> None:
-        assert run.place is not None
-        if run.place.wish is Wish.RECOVER:
+    def _end(self, run: Run, seen: Observation) -> None:
+        assert run.ownership is not None
+        if run.ownership.desired is DesiredState.RECOVER:
             members.destroy(run.plan)
-            raise claiming.Overtaken(
-                f"{self._lookout.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
+            raise claiming.ClaimLost(
+                f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
                 f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
                 f"source= and force=True."
             )
-        if run.place.wish is not Wish.LEAVE:
-            logger.warning("%s", _refusal(self._lookout, look))
-        if records.change_place(run, replace(run.place, wish=Wish.LEAVE)):
+        if run.ownership.desired is not DesiredState.LEAVE:
+            logger.warning("%s", _refusal(self._observer, seen))
+        if records.change_ownership(run, replace(run.ownership, desired=DesiredState.LEAVE)):
             members.destroy(run.plan)
 
     def _claim(self, run: Run, after_link: int, last: ChainLink | None, until_s: float) -> None:
-        assert run.place is not None
-        plan, chain, saved = run.plan, self._lookout.chain, self._saved
+        assert run.ownership is not None
+        plan, chain, saved = run.plan, self._observer.chain, self._saved
         is_locked_here = last is not None and last.owner.run_id == plan.run_id
         previous = chain.read(after_link) if is_locked_here and after_link else last
-        is_restored = previous is not None and run.place.source is Source.ARCHIVE and run.view is None
+        is_restored = previous is not None and run.ownership.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
             saved = chain.state(previous)
         claim = (lambda *_: None) if is_locked_here else functools.partial(claiming.claim, plan, previous)
         try:
             self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
-        except claiming.Overtaken as error:  # The next look shows by whom.
+        except claiming.ClaimLost as error:  # The next look shows by whom.
             logger.info("%s", error)
             return
         if self._restored is not None and self._restored.has_quarantines:
@@ -491,40 +500,40 @@ class Liaison:
             claiming.tell_of_start(plan, previous, self._restored)
 
 
-def _note(run: Run | None, reason: str, hindrance: str) -> None:
-    """Record what the liaison waits for, unless the run has left its place."""
-    if run is not None and (run.waits_for, run.hindrance) != (reason, hindrance):
-        records.succeed(run, replace(run, waits_for=reason, hindrance=hindrance))
+def _note(run: Run | None, reason: str, obstacle: str) -> None:
+    """Record what the controller waits for, unless the run has left its place."""
+    if run is not None and (run.waits_for, run.obstacle) != (reason, obstacle):
+        records.succeed(run, replace(run, waits_for=reason, obstacle=obstacle))
 
 
-class LiaisonActor:
-    """The Ray actor around ``Liaison``."""
+class ControllerActor:
+    """The Ray actor around ``Controller``."""
 
     def __init__(self, boot: bytes) -> None:
-        take_precedence()
+        raise_priority()
         plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
-        self._log = ProcessLog(f"liaison of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
+        self._log = ProcessLog(f"controller of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()
-        actors.spare(plan.liaison_name)
-        self._liaison = Liaison(plan)
+        actors.spare(plan.controller_name)
+        self._controller = Controller(plan)
         own = ray.get_runtime_context().current_actor
-        threading.Thread(target=self._run, args=(own,), name="concoord-liaison", daemon=True).start()
+        threading.Thread(target=self._run, args=(own,), name="concoord-controller", daemon=True).start()
 
     def _run(self, own: Any) -> None:
-        self._liaison.run()
+        self._controller.run()
         ray.kill(own, no_restart=True)
 
     def wake(self) -> None:
-        """Make the liaison look again now."""
-        self._liaison.woken.set()
+        """Make the controller look again now."""
+        self._controller.woken.set()
 
 
-def wake_liaison(plan: Plan) -> None:
-    """Have the liaison look again now. It is started, in the members' environment, if there is none."""
-    (actors.find_actor(plan.liaison_name) or environment.with_members_environment(plan, _create)).wake.remote()
+def wake_controller(plan: Plan) -> None:
+    """Have the controller look again now. It is started, in the members' environment, if there is none."""
+    (actors.find_actor(plan.controller_name) or environment.with_members_environment(plan, _create)).wake.remote()
 
 
 def _create(plan: Plan) -> Any:
-    options = {**actors.options_of(plan.liaison_name), "memory": None, "resources": actors.on_head()}
+    options = {**actors.options_of(plan.controller_name), "memory": None, "resources": actors.on_head()}
     boot = msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0))
-    return actors.actor_class(LiaisonActor).options(**options, max_task_retries=-1).remote(boot)
+    return actors.actor_class(ControllerActor).options(**options, max_task_retries=-1).remote(boot)

@@ -1,4 +1,4 @@
-"""Record what a user wants of a cluster with an archive, and wait until its liaison has brought that about."""
+"""Record what a user wants of a cluster with an archive, and wait until its controller has brought that about."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from functools import partial
 from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
-from concoord_ray.archive.ownership import Place, Reason, Source, Wish
+from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, Reason, Source
 from concoord_ray.caller.attachment import detach
 from concoord_ray.cluster import actors, archiving, members, records
 from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 from concoord_ray.handover import controller
-from concoord_ray.handover.observer import Look, Lookout, find_ready_guest, is_guest_starting
+from concoord_ray.handover.observer import Observation, Observer, find_ready_guest, is_guest_starting
 
 logger = logging.getLogger(__name__)
 
@@ -25,71 +25,75 @@ _LOOK_AGAIN_S, _LIST_AGAIN_S = 0.05, 0.5
 _NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
 
 
-def _change_wish(plan: Plan, change: Callable[[Place, str], Wish]) -> Wish:
-    """Give the cluster the wish ``change(place, waits_for)``, unless its run is ending. Return the earlier wish."""
-    while (run := records.find_current(plan)) is not None and run.place is not None and run.phase is not Phase.ENDING:
-        wish = change(run.place, run.waits_for)
-        if wish is run.place.wish or records.change_place(run, replace(run.place, wish=wish)):
-            return run.place.wish
-    return Wish.STAND_BY
+def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], DesiredState]) -> DesiredState:
+    """Give the cluster the desired state ``change(record, waits_for)``, unless its run is ending. Return the earlier desired state."""
+    while (
+        (run := records.find_current(plan)) is not None and run.ownership is not None and run.phase is not Phase.ENDING
+    ):
+        desired = change(run.ownership, run.waits_for)
+        if desired is run.ownership.desired or records.change_ownership(run, replace(run.ownership, desired=desired)):
+            return run.ownership.desired
+    return DesiredState.STAND_BY
 
 
 @contextlib.contextmanager
-def _requesting(plan: Plan, wish: Wish | None) -> Iterator[None]:
+def _requesting(plan: Plan, desired: DesiredState | None) -> Iterator[None]:
     """Record a user's request, and withdraw it if the block raises."""
-    earlier = _change_wish(plan, partial(ownership.requested, wish=wish))
+    earlier = _change_desired(plan, partial(ownership.requested, desired=desired))
     try:
         yield
     except BaseException:
-        _change_wish(plan, lambda place, _: ownership.withdrawn(place, wish, earlier))
+        _change_desired(plan, lambda record, _: ownership.withdrawn(record, desired, earlier))
         raise
 
 
-def _has_liaison(plan: Plan) -> bool:
-    return actors.find_actor(plan.liaison_name) is not None
+def _has_controller(plan: Plan) -> bool:
+    return actors.find_actor(plan.controller_name) is not None
 
 
-def settle(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bool) -> Plan | None:
+def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
     """Wait until the cluster serves the ensemble or calls the one that does, and return the plan of its run then.
 
-    ``wish`` is what the caller has asked for, if anything. It never takes from a cluster the right to take over.
+    ``desired`` is what the caller has asked for, if anything. It never takes from a cluster the right to take over.
     ``is_ours`` says whether this process has begun the run. Returns None if the cluster's run is stopped meanwhile.
     """
-    with _requesting(plan, wish):
+    with _requesting(plan, desired):
         if is_ours:
             _start_own(plan, until_s)
-        return _await_settled(plan, wish, until_s, is_ours=is_ours)
+        return _await_settled(plan, desired, until_s, is_ours=is_ours)
 
 
 def _start_own(plan: Plan, until_s: float) -> None:
     """Start the members of a cluster's first run in this process, which so gets the errors. Remove it if that fails."""
     try:
-        controller.Liaison(plan).claim(until_s)
+        controller.Controller(plan).claim(until_s)
         if (run := records.find_run(plan)) is not None and run.is_guest and run.has_members:
-            controller.wake_liaison(plan)
+            controller.wake_controller(plan)
             members.await_members(plan, until_s)
     except BaseException as error:
         if isinstance(error, ConfigurationError) and records.find_run(plan) is None and records.find_current(plan):
-            return  # The liaison has replaced the run already.
-        if (records.is_guest(plan) or not _has_liaison(plan)) and records.give_up(plan):
+            return  # The controller has replaced the run already.
+        if (records.is_guest(plan) or not _has_controller(plan)) and records.give_up(plan):
             members.destroy(plan)
         raise
 
 
-def _await_settled(plan: Plan, wish: Wish | None, until_s: float, *, is_ours: bool) -> Plan | None:
+def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
     is_woken = False
     while (run := records.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
-        assert run.place is not None
-        if run.is_claiming and not _has_liaison(plan):
-            if run.view is not None or run.place.source is Source.NOTHING:  # Any process can finish such a start.
-                controller.Liaison(run.plan).step(run, until_s)
+        assert run.ownership is not None
+        if run.is_claiming and not _has_controller(plan):
+            if run.view is not None or run.ownership.source is Source.NOTHING:  # Any process can finish such a start.
+                controller.Controller(run.plan).step(run, until_s)
         elif not is_woken:
-            controller.wake_liaison(run.plan)
+            controller.wake_controller(run.plan)
             is_woken = True
-        elif ownership.is_fulfilled(run.place, run.waits_for, wish) and _serves(run, until_s, must_write=is_ours):
+        elif ownership.is_fulfilled(run.ownership, run.waits_for, desired) and _serves(
+            run, until_s, must_write=is_ours
+        ):
             return run.plan
         if time.monotonic() > until_s:
-            raise _unsettled(run, must_own=wish is Wish.OWN)
+            raise _unsettled(run, must_own=desired is DesiredState.OWN)
         time.sleep(_LOOK_AGAIN_S)
     return None
 
@@ -106,10 +110,10 @@ def _serves(run: Run, until_s: float, *, must_write: bool) -> bool:
 
 
 def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
-    assert run.place is not None
+    assert run.ownership is not None
     name = run.plan.name
-    if run.is_claiming and not _has_liaison(run.plan):
-        if run.place.source is Source.RECOVERY:
+    if run.is_claiming and not _has_controller(run.plan):
+        if run.ownership.source is Source.RECOVERY:
             return members.unfinished_recovery(run.plan)
         return ConfigurationError(
             f"Another process is starting the ensemble {name!r} from its archive, and has not finished. If it has "
@@ -121,10 +125,10 @@ def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
     elif must_own:
         why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
     else:
-        why = "" if run.hindrance else "Its liaison, an actor on the head node, has not started: see 'ray logs actor'."
-    return ConfigurationError(
-        f"{name!r} is not ready in this cluster. {why} {run.hindrance}".replace("  ", " ").strip()
-    )
+        why = (
+            "" if run.obstacle else "Its controller, an actor on the head node, has not started: see 'ray logs actor'."
+        )
+    return ConfigurationError(f"{name!r} is not ready in this cluster. {why} {run.obstacle}".replace("  ", " ").strip())
 
 
 def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
@@ -137,38 +141,38 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
     release has begun. Safe to repeat.
     """
     run = records.find_current(plan)
-    is_starting = run is not None and run.is_claiming and not _has_liaison(plan)
-    if run is None or run.place is None or run.phase is Phase.ENDING or is_starting:
+    is_starting = run is not None and run.is_claiming and not _has_controller(plan)
+    if run is None or run.ownership is None or run.phase is Phase.ENDING or is_starting:
         kill(plan)
         return
     if run.is_owner:
         archiving.await_writer(run.plan, until_s, _NOT_STOPPED)
         if not _await_guest(run, guest_timeout_s):
             detach(plan.name)  # The next cluster need not wait for this process's lease.
-    with _requesting(plan, Wish.LEAVE):
-        controller.wake_liaison(run.plan)
+    with _requesting(plan, DesiredState.LEAVE):
+        controller.wake_controller(run.plan)
         run = _await_stop(plan, until_s)
     if run is None:
         detach(plan.name)
         members.sweep(plan.name)
     elif run.waits_for == Reason.HOLDERS:
-        logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.hindrance)
+        logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.obstacle)
 
 
 def _await_guest(run: Run, timeout_s: float) -> bool:
     """Return whether a guest is ready to take over. Wait for one that is starting, if this cluster holds anything."""
     plan, until_s, is_told = run.plan, time.monotonic() + timeout_s, False
-    look = Look(Lookout(plan.name, plan.config), run, until_s)
+    seen = Observation(Observer(plan.name, plan.config), run, until_s)
     while True:
         is_coming = time.monotonic() < until_s and is_guest_starting(plan)  # First, since it may get ready meanwhile.
         if find_ready_guest(plan) is not None:
             return True
-        if not (is_coming and look.holds_here):
+        if not (is_coming and seen.holds_here):
             if is_told:
                 logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
             return False
         if not is_told:
-            held, is_told = look.explain(Reason.HOLDERS, Wish.LEAVE), True
+            held, is_told = seen.explain(Reason.HOLDERS, DesiredState.LEAVE), True
             logger.warning("%r waits up to %.0f s for a guest that is starting. %s", plan.name, timeout_s, held)
         time.sleep(_LIST_AGAIN_S)
 
@@ -190,9 +194,7 @@ def _not_stopped(run: Run) -> Exception:
     if not (run.is_guest or run.is_claiming) and not ((report := archiving.find_report(plan)) and report.is_over):
         outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
         return archiving.trouble(plan, report, outcome)
-    return ArchiveUnavailable(
-        f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.hindrance}".strip()
-    )
+    return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())
 
 
 def kill(plan: Plan) -> None:

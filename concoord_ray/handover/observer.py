@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.link import ChainLink, Successor
-from concoord_ray.archive.ownership import Reason, Seen, Wish, Writing
+from concoord_ray.archive.ownership import DesiredState, Facts, Reason, Writing
 from concoord_ray.caller.attachment import attachment_to, cluster_label
 from concoord_ray.client.listings import all_uses
 from concoord_ray.cluster import archiving, records
@@ -30,7 +30,7 @@ from concoord_ray.roles.directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.joining import Doorkeeper
+    from concoord_ray.archive.joining import RequestHandler
     from concoord_ray.cluster.directory_watch import DirectoryWatch
 
 #: How many objects, and holders of each, are looked at; and how many holders a message names.
@@ -69,7 +69,7 @@ def find_ready_guest(plan: Plan) -> Successor | None:
         return next((each for each, answers in zip(offers, answering, strict=True) if answers), None)
 
 
-class Lookout:
+class Observer:
     """Remembers, from one look to the next, the last link and since when things have been as they are."""
 
     def __init__(self, name: str, config: Config) -> None:
@@ -77,7 +77,7 @@ class Lookout:
         self.config = config
         self.chain = Chain(config.archive, name)
         #: The reader of the requests to this cluster's run, while that owns the archive.
-        self.doorkeeper: Doorkeeper | None = None
+        self.request_handler: RequestHandler | None = None
         #: That run's directory, which saves asking its replicas while all is well.
         self.watch: DirectoryWatch | None = None
         self.drained_since_s: float | None = None
@@ -108,11 +108,11 @@ class Lookout:
         return last
 
 
-class Look(Seen):
-    """One look around, which implements ``Seen``. Each fact is found out when it is first read."""
+class Observation(Facts):
+    """One look around, which implements ``Facts``. Each fact is found out when it is first read."""
 
-    def __init__(self, lookout: Lookout, run: Run | None, until_s: float) -> None:
-        self._lookout = lookout
+    def __init__(self, observer: Observer, run: Run | None, until_s: float) -> None:
+        self._observer = observer
         self._run = run
         self._until_s = until_s
 
@@ -124,12 +124,12 @@ class Look(Seen):
     @cached_property
     @override
     def last(self) -> ChainLink | None:
-        return self._lookout.read_last()
+        return self._observer.read_last()
 
     @cached_property
     @override
     def is_silent(self) -> bool:
-        return self.last is not None and self._lookout.is_silent
+        return self.last is not None and self._observer.is_silent
 
     @cached_property
     @override
@@ -140,7 +140,7 @@ class Look(Seen):
     @override
     def successor_is_busy(self) -> bool:
         last = self.last
-        if last is None or last.successor is None or self._lookout.is_overdue:
+        if last is None or last.successor is None or self._observer.is_overdue:
             return False
         return claiming.members_answer(last.successor.members, last.owner.ensemble)
 
@@ -161,7 +161,7 @@ class Look(Seen):
     @cached_property
     def on_disks(self) -> Run | None:
         """The run of the last link, if the nodes' disks can restart it."""
-        return find_stopped(self._lookout.name, self._lookout.config, self._until_s, self.last)
+        return find_stopped(self._observer.name, self._observer.config, self._until_s, self.last)
 
     @property
     @override
@@ -171,14 +171,14 @@ class Look(Seen):
     @cached_property
     @override
     def is_drained(self) -> bool:
-        lookout, is_drained = self._lookout, is_cluster_ending(self._lookout.config)
-        lookout.drained_since_s = (lookout.drained_since_s or time.monotonic()) if is_drained else None
+        observer, is_drained = self._observer, is_cluster_ending(self._observer.config)
+        observer.drained_since_s = (observer.drained_since_s or time.monotonic()) if is_drained else None
         return is_drained
 
     @cached_property
     def report(self) -> ArchiveReport | None:
         """The report of this cluster's leader on the archive."""
-        run, watch = self._run, self._lookout.watch
+        run, watch = self._run, self._observer.watch
         if run and watch and run.layout and run.is_owner and watch.plan.run_id == run.plan.run_id:
             listed = archiving.best_report(watch.reports(run.layout).values())
             if listed is not None and listed.is_working and not listed.is_ending:
@@ -196,7 +196,7 @@ class Look(Seen):
     @cached_property
     @override
     def asked_by(self) -> Successor | None:
-        asking = None if self._lookout.doorkeeper is None else self._lookout.doorkeeper.asked_by
+        asking = None if self._observer.request_handler is None else self._observer.request_handler.asked_by
         is_gone = asking and asking.members and not claiming.members_answer(asking.members, self._plan.ensemble)
         return None if is_gone else asking
 
@@ -230,25 +230,29 @@ class Look(Seen):
     def delays_drain(self) -> bool:
         """A drain by Ray itself has no timeout that could be waited for."""
         patience_s = min(map(records.drain_patience_s, draining_nodes() | records.drained_nodes()), default=0.0)
-        return time.monotonic() - (self._lookout.drained_since_s or 0.0) < patience_s and self._may_hold("")
+        return time.monotonic() - (self._observer.drained_since_s or 0.0) < patience_s and self._may_hold("")
 
     @property
     @override
     def holds_here(self) -> bool:
         return self._may_hold(cluster_label(self._plan))
 
-    def explain(self, reason: Reason, wish: Wish) -> str:
+    def explain(self, reason: Reason, desired: DesiredState) -> str:
         """Return what the cluster waits for, as a sentence or two."""
-        chain = self._lookout.chain
+        chain = self._observer.chain
         if reason is Reason.HOLDERS:
-            if not (held := sorted(self._holders(cluster_label(self._plan) if wish is Wish.LEAVE else ""))):
+            if not (held := sorted(self._holders(cluster_label(self._plan) if desired is DesiredState.LEAVE else ""))):
                 why = "does not answer" if self._uses is None else "has too many holders to list them all"
                 return f"Something may still be held: the ensemble {why}."
             return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
         if reason is Reason.WRITER:
             return "There is no leader." if self.report is None else self.report.error or "The archive is behind."
         if reason is Reason.VACANCY:
-            why = "it was started with takeover=False or CONCOORD_TAKEOVER=0" if wish is Wish.CALL else "it is drained"
+            why = (
+                "it was started with takeover=False or CONCOORD_TAKEOVER=0"
+                if desired is DesiredState.CALL
+                else "it is drained"
+            )
             return f"No cluster runs the ensemble of {chain}, and this one may not, because {why}."
         if reason is Reason.SUCCESSOR:
             return f"{chain} is being handed over to another cluster."
@@ -256,7 +260,7 @@ class Look(Seen):
 
     def _about_silence(self) -> str:
         if self.last is None:
-            return f"{self._lookout.chain} has been deleted, and its owner has not written it again."
+            return f"{self._observer.chain} has been deleted, and its owner has not written it again."
         try:  # A mismatch is only a hint, because another program may have the port of a member that has died.
             with ThreadPool() as threads:
                 list(threads.map(check_tls, (Address(host, port) for _, host, port in self.last.members)))
@@ -264,7 +268,7 @@ class Look(Seen):
         except ConfigurationError as error:
             mismatch = f" ({str(error).rstrip('.')})"
         return (
-            f"{self._lookout.chain} was not released. Its owner last gave a sign of life at "
+            f"{self._observer.chain} was not released. Its owner last gave a sign of life at "
             f"{time_text(self.last.wall_ns)}, and none of its members answers here{mismatch}. It is replaced after "
             f"{self.last.owner.config.archive_takeover_s:.0f} s of silence. If it still runs, let this cluster reach "
             f"it, or stop it."

@@ -36,11 +36,11 @@ from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
-    FIRST_EDITION,
     NO_SLOT_AFTER,
     PLAIN,
     REFUSED,
-    SECOND_EDITION,
+    RULES_0_1,
+    RULES_0_2,
     Cancel,
     CancelResult,
     Entry,
@@ -130,7 +130,8 @@ class Calls(TableEffects):
         self.marker = MARKER
         #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
         self.may_have_timers = False
-        #: Called in place of ``keep`` when a parked call that has an idempotency key is woken. ``KeyedCalls`` sets it.
+        #: Called in place of ``keep`` when a parked call that has an idempotency key is woken. ``IdempotentCalls`` sets
+        #: it.
         self.keep_keyed: Callable[[WaitingKey, Answer], None]
         #: For this slot: how many random generators each object has asked for, by its id, and how many seeds were taken
         #: without a session, by entry and object.
@@ -216,7 +217,7 @@ class Calls(TableEffects):
             if record is None or not record.group.has_user_code:
                 return
             note_run(state, object_id, method)
-            if state.edition <= SECOND_EDITION:
+            if state.rules_version <= RULES_0_2:
                 return
             if replies is None:
                 replies = state.unchecked[state.next_slot] = SlotReplies(ReplyDigests(state.next_slot, {}, {}), {})
@@ -528,7 +529,7 @@ class Calls(TableEffects):
                 alarm.deadline_ns = ON_HOLD_NS
                 self.state.timers.set(alarm)
             else:
-                if self.state.edition > SECOND_EDITION:
+                if self.state.rules_version > RULES_0_2:
                     self.touched[object_id] = None
                 note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2])
                 # The callback must not seem early to the call that has set the timer.
@@ -601,18 +602,18 @@ class Calls(TableEffects):
     def lead_ns(self, object_id: int) -> int:
         state = self.state
         of_group = state.group_leads_ns.get(self._first_of_group(object_id), 0) if state.group_leads_ns else 0
-        return state.lead_ns + of_group if state.edition > SECOND_EDITION else 0
+        return state.lead_ns + of_group if state.rules_version > RULES_0_2 else 0
 
     @property
     @override
     def expiry_time_ns(self) -> int:
         state = self.state
-        return state.wall_ns if state.edition == FIRST_EDITION else state.time_ns + state.expiry_offset_ns
+        return state.wall_ns if state.rules_version == RULES_0_1 else state.time_ns + state.expiry_offset_ns
 
     @property
     @override
-    def edition(self) -> int:
-        return self.state.edition
+    def rules_version(self) -> int:
+        return self.state.rules_version
 
     @property
     @override
@@ -621,7 +622,7 @@ class Calls(TableEffects):
 
     @override
     def may_store(self) -> bool:
-        return self.state.edition > SECOND_EDITION
+        return self.state.rules_version > RULES_0_2
 
     @override
     def caches(self, object_id: int) -> dict[Any, Any]:
@@ -656,7 +657,7 @@ class Calls(TableEffects):
         object_id = current().object_id
         draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1
         name = f"{self.state.ensemble}/{self.state.next_slot}/{draw + (object_id << 32)}"
-        if self.state.edition == FIRST_EDITION:
+        if self.state.rules_version == RULES_0_1:
             return random.Random(name)
         # The numbers of a ``Random`` give its seed away, so the seed is a hash that does not give the entropy away.
         return random.Random(hashlib.blake2b(name.encode(), key=self.state.entropy).digest())
@@ -664,7 +665,7 @@ class Calls(TableEffects):
     @property
     @override
     def is_sandboxed(self) -> bool:
-        return self.state.edition != FIRST_EDITION
+        return self.state.rules_version != RULES_0_1
 
     @override
     def seed(self, call: CallContext) -> bytes:

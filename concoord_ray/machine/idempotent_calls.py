@@ -18,7 +18,7 @@ from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.freezing import keep_release
 from concoord_ray.protocol.callers import Owner
-from concoord_ray.protocol.commands import FIRST_EDITION, REFUSED, Call, CallKey, MethodFlag, Outcome
+from concoord_ray.protocol.commands import REFUSED, RULES_0_1, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
@@ -31,7 +31,7 @@ from concoord_ray.store.table import FAMILY_METHODS, raised, refuse, value
 Finish = Callable[[Session, int, int, str, Any], "Answer | None"]
 
 
-class KeyedCalls:
+class IdempotentCalls:
     """The handler of calls that have an idempotency key."""
 
     def __init__(self, calls: Calls, config: Config, finish: Finish) -> None:
@@ -78,7 +78,7 @@ class KeyedCalls:
         else:
             state.waiting_keys.add(WaitingKey(session.id, seq, command.object_id, command.method, key))
             return None
-        is_declined = is_undoable and answer.outcome is Outcome.RAISED and state.edition != FIRST_EDITION
+        is_declined = is_undoable and answer.outcome is Outcome.RAISED and state.rules_version != RULES_0_1
         if answer.outcome is not REFUSED and not is_declined:
             self._store(command, key, answer)
         return answer
@@ -92,7 +92,7 @@ class KeyedCalls:
         state = self._calls.state
         group = state.objects.group(command.object_id)
         is_release = flags & MethodFlag.GIVES_BACK and not flags & MethodFlag.BY_RECEIPT
-        if not is_release or group is None or state.edition == FIRST_EDITION:
+        if not is_release or group is None or state.rules_version == RULES_0_1:
             return False
         scope = Owner(session.id, command.owner).scope
         if group.frozen is not None:
@@ -186,7 +186,7 @@ def _still_held(method: str, key: CallKey) -> Answer:
 
 
 def _not_with_key(method: str, what: str, decorator: str) -> Answer:
-    """Return the error for a keyed call whose method waited or acquired a grant, but lacks ``decorator``."""
+    """Return the error for a idempotent call whose method waited or acquired a grant, but lacks ``decorator``."""
     text = (
         f"{method} {what}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
         f"with @concoord.{decorator}, and call it without a key."

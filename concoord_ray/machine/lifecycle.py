@@ -24,7 +24,7 @@ from concoord_ray.machine.quarantine import Quarantines
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
-    FIRST_EDITION,
+    RULES_0_1,
     Construct,
     Create,
     Delete,
@@ -77,7 +77,7 @@ class Lifecycle:
         creation = state.objects.creation_again(command)
         if isinstance(creation, Answer):
             return self._calls.note_error(command.object_id, "__init__", creation)
-        if state.edition > FIRST_EDITION and (held := self._if_held(command.object_id, "Wait for its release")):
+        if state.rules_version > RULES_0_1 and (held := self._if_held(command.object_id, "Wait for its release")):
             return held
         mark(command.object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
         answer = self._create(session, seq, creation)
@@ -357,7 +357,7 @@ class Lifecycle:
         sessions = () if state.n_parked_in.keys().isdisjoint(object_ids) else state.sessions.values()
         waiters = [w for session in sessions for w in session.parked.values() if w.object_id in object_ids]
         for record in filter(None, map(state.objects.usable, sorted(object_ids))):
-            if state.edition > FIRST_EDITION and issubclass(type(record.instance), Primitive):
+            if state.rules_version > RULES_0_1 and issubclass(type(record.instance), Primitive):
                 waiters += filter(self._calls.waits, chain.from_iterable(record.instance._wait_queues()))
         return list(dict.fromkeys(waiters))
 

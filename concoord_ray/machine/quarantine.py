@@ -33,7 +33,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
-    SECOND_EDITION,
+    RULES_0_2,
     Batch,
     Call,
     Command,
@@ -451,7 +451,7 @@ class Quarantines:
         verdicts = []
         for verdict in incident.verdicts:
             # A replica that could not roll back to the first verdict may have added another, which ends later.
-            is_added = verdict.answered_below > key and self._calls.edition > SECOND_EDITION
+            is_added = verdict.answered_below > key and self._calls.rules_version > RULES_0_2
             if not verdict.keeps_calls or (verdict.answered_below != key and not is_added):
                 verdicts.append(verdict)
             elif others := tuple(each for each in verdict.objects if each not in component):

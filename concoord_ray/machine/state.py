@@ -20,7 +20,7 @@ from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import FIRST_EDITION, Batch, HandleRef, Outcome, Verdict
+from concoord_ray.protocol.commands import RULES_0_1, Batch, HandleRef, Outcome, Verdict
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.families import Rounds
@@ -87,8 +87,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
     stop_sign: bytes = b""
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
-    #: The highest ``Batch.edition`` so far.
-    edition: int = FIRST_EDITION
+    #: The highest ``Batch.rules_version`` so far.
+    rules_version: int = msgspec.field(default=RULES_0_1, name="edition")
     #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless release 0.1.0 has executed slots of this state.
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
@@ -179,7 +179,7 @@ class ReplicatedState(_PlainState, kw_only=True):
         if passed_ns > 0:
             self.time_ns = batch.stamp_ns
         # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
-        if wall_passed_ns > 0 or (wall_passed_ns < -SKEW_NS and self.edition != FIRST_EDITION):
+        if wall_passed_ns > 0 or (wall_passed_ns < -SKEW_NS and self.rules_version != RULES_0_1):
             self.wall_ns = batch.wall_ns
         if passed_ns > 0 and wall_passed_ns > 0:
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)

@@ -29,7 +29,7 @@ from concoord_ray.machine.calls import Calls, as_reply
 from concoord_ray.machine.checkpoints import begin_anew, checkpoint
 from concoord_ray.machine.families import Families
 from concoord_ray.machine.freezing import freeze, keep_release
-from concoord_ray.machine.idempotent_calls import KeyedCalls
+from concoord_ray.machine.idempotent_calls import IdempotentCalls
 from concoord_ray.machine.idle_keys import IdleKeys
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
@@ -43,10 +43,10 @@ from concoord_ray.protocol.clocks import TICK_NS, Clocks
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
-    EDITION,
-    FIRST_EDITION,
     LARGE_BYTES,
     NO_SLOT_AFTER,
+    RULES_0_1,
+    RULES_VERSION,
     Acknowledge,
     Batch,
     Call,
@@ -120,7 +120,7 @@ class StateMachine:
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
         self._families = Families(calls, quarantines, lifecycle)
         self._idle_keys = IdleKeys(calls, lifecycle, config)
-        self._keyed_calls = KeyedCalls(calls, config, self._finish)
+        self._idempotent_calls = IdempotentCalls(calls, config, self._finish)
         #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is over its limit.
         self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
         #: The sessions whose calls are refused in this slot.
@@ -190,12 +190,12 @@ class StateMachine:
         calls.draws, self._crowded = {}, batch.crowded
         if batch.last_token > state.last_token:  # A new generation, or a verdict has skipped calls that drew tokens.
             state.last_token = batch.last_token
-        if batch.edition > state.edition:
-            if batch.edition > EDITION:
+        if batch.rules_version > state.rules_version:
+            if batch.rules_version > RULES_VERSION:
                 raise Diverged(f"slot {slot} was written by a later release of concoord_ray: install that release.")
-            if state.edition == FIRST_EDITION:
+            if state.rules_version == RULES_0_1:
                 state.expiry_offset_ns = state.wall_ns - state.time_ns
-            state.edition, state.lead_ns, state.group_leads_ns = batch.edition, 0, {}
+            state.rules_version, state.lead_ns, state.group_leads_ns = batch.rules_version, 0, {}
             begin_anew(state)  # Replicas may have restored different snapshots of a release that digests otherwise.
         if batch.entropy:
             state.entropy = batch.entropy
@@ -294,7 +294,9 @@ class StateMachine:
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.calls):
             report = checkpoint(state, samples_all=samples_all)
-        if state.edition == EDITION:  # Else the replicas may have begun with snapshots that list other objects as due.
+        if (
+            state.rules_version == RULES_VERSION
+        ):  # Else the replicas may have begun with snapshots that list other objects as due.
             self.calls.applied.digests.append(report)
 
     # Entries.
@@ -384,10 +386,12 @@ class StateMachine:
         if session.id in self._crowded and not calls.state.objects.gives_back(command):
             return calls.refusal()
         if command.key is not None:
-            return self._keyed_calls.call(session, seq, command, command.key)
+            return self._idempotent_calls.call(session, seq, command, command.key)
         may_be_read = command.family_keys or command.was_read
         if may_be_read and calls.state.objects.is_readonly(command.object_id, command.method):
-            return self._keyed_calls.read(session, seq, command)  # It creates or keeps an object, or fills a cache.
+            return self._idempotent_calls.read(
+                session, seq, command
+            )  # It creates or keeps an object, or fills a cache.
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)

@@ -8,7 +8,7 @@ import operator
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
-from concoord_ray.protocol.commands import FIRST_EDITION
+from concoord_ray.protocol.commands import RULES_0_1
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 
@@ -118,15 +118,15 @@ def at_least_one(n: int) -> int:
     return n
 
 
-def newer_keywords(*names: str, after: int = FIRST_EDITION) -> Callable[[_F], _F]:
-    """Mark parameters that were added after an edition. A call in an older log that gives one is refused again."""
+def newer_keywords(*names: str, after: int = RULES_0_1) -> Callable[[_F], _F]:
+    """Mark parameters that were added after a rules version. A call in an older log that gives one is refused again."""
 
     def mark(function: _F) -> _F:
         positional = function.__code__.co_varnames[: function.__code__.co_argcount]
 
         @functools.wraps(function)
         def checked(*args: Any, **kwargs: Any) -> Any:
-            if (call := executing()) is not None and call.effects.edition <= after:
+            if (call := executing()) is not None and call.effects.rules_version <= after:
                 for name in filter(names.__contains__, (*positional[: len(args)], *kwargs)):
                     raise TypeError(f"{function.__qualname__}() got an unexpected keyword argument {name!r}")
             return function(*args, **kwargs)

@@ -20,7 +20,7 @@ from typing_extensions import override
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import extension_s
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import SECOND_EDITION
+from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 
@@ -195,7 +195,7 @@ def meant(
         found = (each for each in grants if owner in (None, each.owner) and scope in (None, each.owner.scope))
         return sorted(found, key=lambda each: (each.owner != caller, -each.number))
 
-    if current().effects.edition <= SECOND_EDITION:  # It had no names or blocks, and guessed.
+    if current().effects.rules_version <= RULES_0_2:  # It had no names or blocks, and guessed.
         if name is not None:
             raise TypeError("got an unexpected keyword argument 'name'")
         return of(None) if is_release else of(caller) or of(None)

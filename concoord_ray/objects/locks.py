@@ -50,7 +50,7 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import FIRST_EDITION, SECOND_EDITION, WaitLoop
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Primitive, Waiter, current
@@ -243,7 +243,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
             return False
         effects = current().effects
         effects.changing()
-        if effects.edition > FIRST_EDITION and self._lingering is None:
+        if effects.rules_version > RULES_0_1 and self._lingering is None:
             self._expiries = self._expiries or Expiries(self)
             self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, _FORCED))
         self._end_grant(taken=True)
@@ -489,7 +489,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Return the grants that the current call means, the newest first. Only the first can be the live one."""
         if token is None:
             call, grants = current(), meant(self._expiries, self._live_grants, name, is_release=is_release)
-            if not grants and call.effects.edition <= SECOND_EDITION:  # It also looked at other Ray tasks' grants.
+            if not grants and call.effects.rules_version <= RULES_0_2:  # It also looked at other Ray tasks' grants.
                 return [each for each in self._live_grants() if each.owner.session == call.session]
             return grants
         if name is not None:

@@ -24,7 +24,7 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import SECOND_EDITION
+from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
@@ -149,7 +149,7 @@ class RWLock(ShippedPrimitive):
         """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
         call, grants = current(), meant(self._expiries, self._live_grants, name)
         other = None if not grants or grants[0].owner == call.owner else grants[0].owner
-        if not grants or (other is not None and call.effects.edition <= SECOND_EDITION):
+        if not grants or (other is not None and call.effects.rules_version <= RULES_0_2):
             raise RuntimeError("cannot await the loss of a lock that is not held")
         return bool(grants[0].why) or cast("bool", self._watchers.park(self, note=other))
 

@@ -36,7 +36,7 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import SECOND_EDITION
+from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
@@ -307,7 +307,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
         late = 0 if expiries is None else expiries.take_late(grants, n)
         if n > late:
-            self._release(call, n - late, grants if call.effects.edition > SECOND_EDITION else [])
+            self._release(call, n - late, grants if call.effects.rules_version > RULES_0_2 else [])
         if late:
             raise too_late("release", TTL_OVER)
 
@@ -337,7 +337,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
             raise RuntimeError("cannot await the loss of a permit that is not held")
         holder, number, _, why = grants[0]
         key: _Key = holder.scope, holder.name, number
-        if holder != call.owner and call.effects.edition <= SECOND_EDITION:
+        if holder != call.owner and call.effects.rules_version <= RULES_0_2:
             key = key[:1]
         elif holder == call.owner and name is None and call.owner.block is None:
             key = key[:2]

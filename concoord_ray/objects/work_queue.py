@@ -13,7 +13,7 @@ An item whose attempt has failed waits, and then goes behind the others of its p
 up. The item of a cancelled ``receive`` or of a ``release`` goes before them, and that attempt does not count. Nor
 does it if the ``release`` has a delay, after which the item goes behind the others.
 
-In the first edition of the rules, ids count from 1, ``put`` returns None, retries do not wait, and ``done`` is not
+In the rules of 0.1.0, ids count from 1, ``put`` returns None, retries do not wait, and ``done`` is not
 counted.
 """
 
@@ -42,9 +42,9 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.protocol.callers import Scope
-from concoord_ray.protocol.commands import FIRST_EDITION, SECOND_EDITION, Shape
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, Shape
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery, QueueStats
-from concoord_ray.protocol.payloads import carried
+from concoord_ray.protocol.payloads import payload_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
 from concoord_ray.runtime.methods import (
@@ -248,7 +248,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         max_retry_delay: float = _MAX_RETRY_DELAY_S,
     ) -> None:
         self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
-        #: The last id of the first edition.
+        #: The last id of the rules of 0.1.0.
         self._last_id = 0
         self._acknowledged = 0
         self._ready = _ReadyItems()
@@ -485,7 +485,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         item = self._find(delivery)
         if item is not None:
             self._end_delivery(item)
-            if current().effects.edition != FIRST_EDITION:
+            if current().effects.rules_version != RULES_0_1:
                 self._acknowledged += 1
             self._serve()
         return item is not None
@@ -527,7 +527,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @gives_back
     @by_receipt
-    @newer_keywords("delay", after=SECOND_EDITION)
+    @newer_keywords("delay", after=RULES_0_2)
     def release(self, delivery: Delivery[T] | str, delay: float = 0) -> bool:
         """Hand back a delivery whose job has not begun, so that it uses up no attempt. Any process may call this.
 
@@ -575,7 +575,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """
         if self._is_drained:
             raise no_more_puts()
-        items = [_WorkItem(letter.id, carried(letter), letter.priority) for letter in self._take_dead(letters)]
+        items = [_WorkItem(letter.id, payload_of(letter), letter.priority) for letter in self._take_dead(letters)]
         self._enqueue(items, 0)
         self._serve()
         return len(items)
@@ -722,8 +722,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             return result
         if timeout_s == 0:
             raise Full
-        # A note of the first edition is the same whether it was replayed or read from a snapshot.
-        note = offer[:2] if current().effects.edition == FIRST_EDITION else offer
+        # A note of the rules of 0.1.0 is the same whether it was replayed or read from a snapshot.
+        note = offer[:2] if current().effects.rules_version == RULES_0_1 else offer
         return self._putters.park(self, timeout_s=timeout_s, note=note)
 
     def _put(
@@ -734,10 +734,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         priority: int = 0,
         is_many: bool | None = None,
     ) -> int | list[int] | None:
-        """Add items, and return the result of their call. ``is_many`` is None if that call is of the first edition."""
+        """Add items, and return the result of their call. ``is_many`` is None if that call is of the rules of 0.1.0."""
         effects = current().effects
         effects.changing()
-        if effects.edition == FIRST_EDITION:
+        if effects.rules_version == RULES_0_1:
             ids, is_many = range(self._last_id + 1, self._last_id + 1 + len(values)), None
             self._last_id += len(values)
         else:
@@ -848,7 +848,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     def _take_back(self, items: list[_WorkItem], reason: str, *, others_may_be_dead: bool = False) -> None:
         """Fail deliveries without their receivers' knowledge."""
-        for item in items if current().effects.edition != FIRST_EDITION else ():
+        for item in items if current().effects.rules_version != RULES_0_1 else ():
             self._taken_back = self._taken_back or _TakenBack()
             self._taken_back.add(item.receipt, reason)
         self._fail(items, reason, others_may_be_dead=others_may_be_dead)
@@ -901,7 +901,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     def _retry_wait_s(self, attempts: int, jitter: float) -> float:
         """Return how long an item waits after this many failed attempts. ``jitter`` is between 0 and 1."""
-        if current().effects.edition == FIRST_EDITION:
+        if current().effects.rules_version == RULES_0_1:
             return 0.0
         doubled_s = self._retry_delay_s * 2.0 ** min(attempts - 1, 100)  # A far higher power would overflow.
         longest_s = min(doubled_s * _JITTER, self._max_retry_delay_s)

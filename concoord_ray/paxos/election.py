@@ -247,7 +247,7 @@ class LeaderElection:
     """Tracks the leader, and decides when this replica becomes a candidate. ``Replica`` sends the messages."""
 
     def __init__(self, me: Member, config: Config, *, rng: random.Random, now_s: float) -> None:
-        self.standing = Candidacy.FOLLOWER
+        self.candidacy = Candidacy.FOLLOWER
         #: The highest ballot whose leader this replica has heard of.
         self.leader_ballot = BOTTOM
         #: The leader that this replica follows, or None if the leader is unknown or suspected.
@@ -291,18 +291,18 @@ class LeaderElection:
         report that they still hear the leader.
         """
         self.leader = None
-        self.standing = Candidacy.CANDIDATE
+        self.candidacy = Candidacy.CANDIDATE
         self.scout_at_s = now_s if self._is_in_line else now_s + self._line_step_s
         self.wait(now_s)
 
     def stand_back(self, now_s: float) -> None:
         """Give up the candidacy, because another replica hears from the leader."""
-        self.standing = Candidacy.FOLLOWER
+        self.candidacy = Candidacy.FOLLOWER
         self.wait(now_s)
 
     def follow(self, leader: Member | None, ballot: Ballot, now_s: float) -> None:
         """Become a follower of ``leader``, which is None if no leader is known, as after seeing a higher ballot."""
-        self.standing = Candidacy.FOLLOWER
+        self.candidacy = Candidacy.FOLLOWER
         self.leader = leader
         self.saw(ballot)
         self.leader_ballot = max(self.leader_ballot, ballot)
@@ -319,7 +319,7 @@ class LeaderElection:
         replica must also have executed all slots that were in its log at the first probe. Otherwise it lags, and would
         serve all other clients worse than the present leader does.
         """
-        if self.standing is not Candidacy.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
+        if self.candidacy is not Candidacy.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
             return False
         first, timeout_s = self._first_probe, self.patience.timeout_s
         if first.ballot != self.leader_ballot or now_s - first.at_s > 3 * timeout_s:
@@ -338,7 +338,7 @@ class LeaderElection:
         """
         if (
             self.is_barred
-            or self.standing is not Candidacy.CANDIDATE
+            or self.candidacy is not Candidacy.CANDIDATE
             or len(promised) < quorum
             or now_s < self.scout_at_s
         ):
@@ -347,7 +347,7 @@ class LeaderElection:
         is_new = self._is_new and self.leader_ballot == BOTTOM != max(promised)
         self._is_new = False
         if is_new:
-            self.standing = Candidacy.FOLLOWER
+            self.candidacy = Candidacy.FOLLOWER
         return not is_new
 
     def next_ballot(self) -> Ballot:

@@ -450,7 +450,7 @@ class Replica:
             self._log_repair.ask((source,), self.view.epoch, now_s)
 
     def _receive_following(self, message: Following, now_s: float) -> None:
-        is_asking = self.election.standing is Candidacy.CANDIDATE and now_s < self.election.scout_at_s
+        is_asking = self.election.candidacy is Candidacy.CANDIDATE and now_s < self.election.scout_at_s
         if is_asking and message.epoch == self.view.epoch and message.ballot >= self.election.leader_ballot:
             self._quorum_check.end()
             self.election.stand_back(now_s)
@@ -473,7 +473,7 @@ class Replica:
 
     def _scout(self, now_s: float) -> None:
         self._quorum_check.end()
-        self.election.standing = Candidacy.SCOUT
+        self.election.candidacy = Candidacy.SCOUT
         self.leader.scout(self.election.next_ballot(), self.learner.next_slot, now_s)
 
     def _receive_pong(self, source: Member, message: Pong, now_s: float) -> None:
@@ -487,7 +487,7 @@ class Replica:
         answered.promised[source] = message.promised
         if len(answered.promised) == self.leader.quorum:
             self.majority_times.add(now_s - answered.began_at_s, now_s)
-            if self.election.standing is Candidacy.FOLLOWER:
+            if self.election.candidacy is Candidacy.FOLLOWER:
                 self._quorum_check.end()
         if not self.leader.is_leading:
             self._scout_if_due(now_s)
@@ -507,7 +507,7 @@ class Replica:
         if message.promised > self.leader.ballot:
             self._preempted(message.promised, now_s)
         elif self.leader.receive_p1b(source, message, self.learner.value_of, now_s):
-            self.election.standing = Candidacy.LEADER
+            self.election.candidacy = Candidacy.LEADER
             self.election.leader = self.me
             self.election.leader_ballot = self.leader.ballot
             self._next_heartbeat_s = now_s

@@ -41,7 +41,7 @@ from concoord_ray.pickling.values import (
     why_unreadable,
 )
 from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
-from concoord_ray.protocol.payloads import CARRIED, Closed, carried
+from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed, payload_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.introspection import identity
@@ -276,7 +276,7 @@ class GroupTable(ClassTable):
     @override
     def makers(self) -> Makers:
         arriving = SealedValue if stored_shapes(self.receiver) else lambda *fields: SealedValue(*fields).load(self.load)
-        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_carried): SealedValue}
+        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): SealedValue}
 
 
 def opened(value: V, object_id: int = 0) -> V:
@@ -300,14 +300,14 @@ def _answers_caller(container: object) -> bool:
     return bool(context and stored_shapes(type(container)) and context.effects.is_object(context.object_id, container))
 
 
-class _Carried:
+class _Payload:
     """Pickles a sealed value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
 
     def __init__(self, sealed: SealedValue) -> None:
         self._sealed = sealed
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _carried, (self._sealed.data, self._sealed.parts)
+        return _payload, (self._sealed.data, self._sealed.parts)
 
 
 class _ResultPickler(ValuePickler):
@@ -315,12 +315,16 @@ class _ResultPickler(ValuePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        if type(obj) in CARRIED:
-            value = carried(obj)
+        if type(obj) in PAYLOAD_FIELDS:
+            value = payload_of(obj)
             if type(value) is not SealedValue or value.data is None:
                 value = seal(opened(value), objects=lambda: self._objects)
             if type(value) is SealedValue:
-                return vars(copyreg)["__newobj__"], (type(obj),), {**vars(obj), CARRIED[type(obj)]: _Carried(value)}
+                return (
+                    vars(copyreg)["__newobj__"],
+                    (type(obj),),
+                    {**vars(obj), PAYLOAD_FIELDS[type(obj)]: _Payload(value)},
+                )
         return super().reducer_override(obj)
 
 
@@ -347,7 +351,7 @@ class _NotUnpickled(Closed):
 
     @override
     def reduce_to_send(self) -> tuple[Any, ...]:
-        return _Carried(self._sealed).__reduce__()
+        return _Payload(self._sealed).__reduce__()
 
     @override
     def open(self) -> Any:
@@ -363,19 +367,19 @@ class _Opener:
         self._types = OwnTypes()
 
     def makers(self) -> Mapping[tuple[str, str], Callable[..., Any]]:
-        return {pickled_name(_arriving): self._arriving, pickled_name(_carried): self.carried}
+        return {pickled_name(_arriving): self._arriving, pickled_name(_payload): self.payload_of}
 
     def load(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         return SealedValue(data, parts).load(self._types.load, copies=False)
 
-    def carried(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+    def payload_of(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         try:
             return self.load(data, parts)
         except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
             return _NotUnpickled(SealedValue(data, parts), why_unreadable(error))
 
     def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
-        value = self.carried(data, parts)
+        value = self.payload_of(data, parts)
         if type(value) is not _NotUnpickled:
             return value
         self.failures.append(value._why)
@@ -412,9 +416,9 @@ def _arriving(data: bytes, parts: tuple[Any, ...]) -> Any:
     return _Opener().load(data, parts)
 
 
-@stored("carried")
-def _carried(data: bytes, parts: tuple[Any, ...]) -> Any:
-    return _Opener().carried(data, parts)
+@stored("payload_of")
+def _payload(data: bytes, parts: tuple[Any, ...]) -> Any:
+    return _Opener().payload_of(data, parts)
 
 
 @stored("itself")

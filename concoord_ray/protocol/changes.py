@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from concoord_ray.protocol.payloads import carries
+from concoord_ray.protocol.payloads import has_payload
 from concoord_ray.protocol.tags import stored
 
 K = TypeVar("K")
@@ -14,7 +14,7 @@ V = TypeVar("V")
 
 
 @stored("Change")
-@carries("value")
+@has_payload("value")
 @dataclass(frozen=True)
 class Change(Generic[K, V]):
     """One change of a ``Map`` or an ``AtomicReference``."""

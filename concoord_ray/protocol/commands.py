@@ -29,9 +29,9 @@ LARGE_BYTES = 256 << 10
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``Verdict.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the verdict.
 OUTSIDE_LOG = -1
-#: The editions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
-#: log as it was executed. ``FIRST_EDITION`` is that of release 0.1.0, and ``SECOND_EDITION`` that of 0.2.0.
-FIRST_EDITION, SECOND_EDITION, EDITION = 1, 2, 3
+#: The versions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
+#: log as it was executed. ``RULES_0_1`` is that of release 0.1.0, and ``RULES_0_2`` that of 0.2.0.
+RULES_0_1, RULES_0_2, RULES_VERSION = 1, 2, 3
 ENTROPY_BYTES = 32
 
 
@@ -149,8 +149,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()
-    #: The leader's ``EDITION``. It holds from this slot on.
-    edition: int = FIRST_EDITION
+    #: The leader's ``RULES_VERSION``. It holds from this slot on.
+    rules_version: int = RULES_0_1
     #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
     entropy: bytes = b""
     #: Whether the replicas compare their states after this slot (Rule R16). The leader decides it, so that even

@@ -7,7 +7,7 @@ from typing import Any, Generic
 
 from typing_extensions import TypeVar
 
-from concoord_ray.protocol.payloads import carries
+from concoord_ray.protocol.payloads import has_payload
 from concoord_ray.protocol.tags import stored
 
 T_co = TypeVar("T_co", covariant=True, default=Any)
@@ -17,7 +17,7 @@ REASON_CHARACTERS = 1000
 
 
 @stored("Delivery")
-@carries("item")
+@has_payload("item")
 @dataclass(frozen=True)
 class Delivery(Generic[T_co]):
     """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes."""
@@ -40,7 +40,7 @@ def receipt_of(value: Any) -> Any:
 
 
 @stored("DeadLetter", version=2)
-@carries("item")
+@has_payload("item")
 @dataclass(frozen=True)
 class DeadLetter(Generic[T_co]):
     """An item of a ``WorkQueue`` that was rejected, or has used up its attempts."""

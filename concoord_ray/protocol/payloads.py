@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 _Record = TypeVar("_Record", bound=type)
 
 #: The name of the field that has the user's value, by the class of the record.
-CARRIED: dict[type, str] = {}
+PAYLOAD_FIELDS: dict[type, str] = {}
 
 
 class Closed:
@@ -30,7 +30,7 @@ class Closed:
         raise NotImplementedError
 
 
-def carries(name: str) -> Callable[[_Record], _Record]:
+def has_payload(name: str) -> Callable[[_Record], _Record]:
     """Return a decorator for a frozen dataclass whose field ``name`` may be ``Closed``. Put it above ``@dataclass``."""
 
     def read(record: Any) -> Any:
@@ -41,7 +41,7 @@ def carries(name: str) -> Callable[[_Record], _Record]:
         vars(record)[name] = value
 
     def declare(cls: _Record) -> _Record:
-        CARRIED[cls] = name
+        PAYLOAD_FIELDS[cls] = name
         for member, value in {name: property(read, write), "__repr__": _repr, "__eq__": _equals}.items():
             setattr(cls, member, value)
         return cls
@@ -49,14 +49,16 @@ def carries(name: str) -> Callable[[_Record], _Record]:
     return declare
 
 
-def carried(record: Any) -> Any:
+def payload_of(record: Any) -> Any:
     """Return the value in a record without opening it."""
-    return vars(record)[CARRIED[type(record)]]
+    return vars(record)[PAYLOAD_FIELDS[type(record)]]
 
 
 def _fields(record: Any) -> dict[str, Any]:
     names = (field.name for field in dataclasses.fields(record))
-    return {name: carried(record) if name == CARRIED[type(record)] else getattr(record, name) for name in names}
+    return {
+        name: payload_of(record) if name == PAYLOAD_FIELDS[type(record)] else getattr(record, name) for name in names
+    }
 
 
 def _repr(record: Any) -> str:

@@ -15,7 +15,7 @@ import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError
 
-#: The layout is that of format 1. Release 0.1.0 must refuse these segments, since it knows only the first edition.
+#: The layout is that of format 1. Release 0.1.0 must refuse these segments, since it knows only the rules of 0.1.0.
 SEGMENT_FORMAT = 2
 _MAGIC = b"CCLG"
 #: Magic, format, and length of the body in bytes.

@@ -29,7 +29,7 @@ _EXECUTOR_HANDICAP_BYTES = 512 << 20
 _STARVED_SHARE, _STARVED_WAIT_S = 0.25, 0.05
 
 
-def take_precedence() -> None:
+def raise_priority() -> None:
     """Give this process the ``oom_score_adj`` and the niceness of its parent, or as much of that as is permitted.
 
     Any process may lower its ``oom_score_adj`` to where its parent's is. In a Kubernetes pod it may go no lower.

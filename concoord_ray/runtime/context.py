@@ -458,8 +458,8 @@ class Effects(Protocol):
         """
 
     @property
-    def edition(self) -> int:
-        """The edition of the rules for this slot: ``EDITION``, unless an earlier release's log is replayed."""
+    def rules_version(self) -> int:
+        """The version of the rules for this slot: ``RULES_VERSION``, unless an earlier release's log is replayed."""
 
     @property
     def is_sandboxed(self) -> bool:
@@ -600,7 +600,9 @@ class ReadOnlyEffects(Effects):
     holds = _refusal("hold anything")
     holds_no_more = released = _refusal("release anything")
     time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
-    edition, is_sandboxed = (property(attrgetter(f"_effects.{name}")) for name in ("edition", "is_sandboxed"))
+    rules_version, is_sandboxed = (
+        property(attrgetter(f"_effects.{name}")) for name in ("rules_version", "is_sandboxed")
+    )
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
     id_of, copy, subscript = map(_passed_on, ("id_of", "copy", "subscript"))

@@ -39,8 +39,8 @@ from concoord_ray.paxos.messages import (
 )
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import (
-    EDITION,
     ENTROPY_BYTES,
+    RULES_VERSION,
     Batch,
     Entry,
     ExpireSession,
@@ -766,7 +766,7 @@ class Service:
         self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
-        rules = EDITION, self._entropy(ENTROPY_BYTES), compares
+        rules = RULES_VERSION, self._entropy(ENTROPY_BYTES), compares
         head = self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts
         batch = Batch(*head, *outcomes, *rules, replied=self._take_replied() if self.unchecked else ())
         self._checked_slot = applied

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.protocol.commands import FIRST_EDITION, PLAIN_TYPES, SECOND_EDITION
+from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_1, RULES_0_2
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Primitive, current
 from concoord_ray.runtime.introspection import identity, read_signature
@@ -40,8 +40,8 @@ class Blueprint:
     """The arguments with which each object of a family is constructed."""
 
     idle_ttl_s: float | None = None
-    #: The edition by whose rules it was prepared.
-    edition = FIRST_EDITION
+    #: The rules version by whose rules it was prepared.
+    rules_version = RULES_0_1
     #: By subscript, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
     #: new if it is like an unused one of its own blueprint.
     earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
@@ -62,12 +62,12 @@ class Blueprint:
 
     def prepare(self, cls: type) -> None:
         """Prepare to construct objects of ``cls``. Raises TypeError if its constructor does not take the arguments."""
-        self.new, self.is_checked, self.edition = None, False, current().effects.edition
+        self.new, self.is_checked, self.rules_version = None, False, current().effects.rules_version
         for each in dict.fromkeys(self.earlier.values()):
             with contextlib.suppress(TypeError, ValueError):  # If the class refuses them, their objects stay.
                 each.prepare(cls)
-        is_ours, says_when_new = cls.__module__.startswith(f"{PACKAGE}."), _says_when_new(cls, self.edition)
-        if not self.shared and (says_when_new or (is_ours and self.edition > SECOND_EDITION)):
+        is_ours, says_when_new = cls.__module__.startswith(f"{PACKAGE}."), _says_when_new(cls, self.rules_version)
+        if not self.shared and (says_when_new or (is_ours and self.rules_version > RULES_0_2)):
             new = self.construct(cls)
             # A map that begins with items cannot tell whether it still has them.
             self.new = new if says_when_new and (not is_ours or new._is_as_new(new)) else None
@@ -94,12 +94,12 @@ class Blueprint:
         return cls(*args, **kwargs)
 
 
-def _says_when_new(cls: type, edition: int) -> bool:
+def _says_when_new(cls: type, rules_version: int) -> bool:
     """Return whether a class answers ``Primitive._is_as_new`` for all of its state.
 
     A user's subclass may have state that its base does not know of, so an inherited answer does not count.
     """
-    if edition <= SECOND_EDITION and not getattr(cls, "_WAS_DROPPED_IN_0_2", False):
+    if rules_version <= RULES_0_2 and not getattr(cls, "_WAS_DROPPED_IN_0_2", False):
         return False
     if getattr(cls, "_is_as_new", Primitive._is_as_new) is Primitive._is_as_new:
         return False

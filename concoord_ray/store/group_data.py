@@ -458,7 +458,7 @@ class Writer:
         these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
         parts, stored = self._reader.parts(code), code.stored
-        changed = parts.changed(stored, self.effects.edition)
+        changed = parts.changed(stored, self.effects.rules_version)
         copies = dict(stored.copies)
         pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
         pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}

@@ -40,7 +40,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     PLAIN,
     PLAIN_TYPES,
-    SECOND_EDITION,
+    RULES_0_2,
     Call,
     Construct,
     Create,
@@ -495,7 +495,7 @@ class ObjectTable:
         def construct() -> None:
             if record.group.has_user_code:
                 context.begin_user_code()
-            if blueprint.edition <= SECOND_EDITION < context.effects.edition:
+            if blueprint.rules_version <= RULES_0_2 < context.effects.rules_version:
                 blueprint.prepare(record.code.cls)
             record.instance = blueprint.construct(record.code.cls)
             if not blueprint.is_checked:

@@ -32,7 +32,7 @@ from concoord_ray.pickling.sealed import GroupTable, SealedValue
 from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
-from concoord_ray.protocol.commands import SECOND_EDITION, FaultKind, Upgrade
+from concoord_ray.protocol.commands import RULES_0_2, FaultKind, Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
 from concoord_ray.runtime.introspection import identity, read_signature
@@ -402,12 +402,12 @@ class Rebuild(Reader):
             for name in self._stored[self._replaced].changed:
                 if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
                     parts.assign(name, self._copy(self._replaced, name))
-            if self._effects.edition > SECOND_EDITION:  # The data may refer to items of the variables.
+            if self._effects.rules_version > RULES_0_2:  # The data may refer to items of the variables.
                 del self._parts[self._codes[0]]
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
-        of = whole_digest if self._effects.edition > SECOND_EDITION else partial(digest, seed=0)
+        of = whole_digest if self._effects.rules_version > RULES_0_2 else partial(digest, seed=0)
         return of(self._copy(code_id, name), budget=_UNLIMITED) == of(value, budget=_UNLIMITED)
 
     @override

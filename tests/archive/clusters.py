@@ -20,22 +20,22 @@ from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
     ClaimAfter,
+    DesiredState,
     End,
     Follow,
-    Place,
+    OwnershipRecord,
+    OwnershipState,
     Reason,
     Release,
     Secret,
     Source,
-    Standing,
     Step,
     Wait,
-    Wish,
     Writing,
 )
 from concoord_ray.paxos.messages import Member, Role
 
-SERVING = (Standing.OWNER, Standing.RELEASING)
+SERVING = (OwnershipState.OWNER, OwnershipState.RELEASING)
 REGISTRY = (Contact(Member(Role.REGISTRY, 0, 1), "host", 1),)
 
 
@@ -52,10 +52,10 @@ class Run(RunInfo, frozen=True):
 
 class Cluster(NamedTuple):
     #: None before ``init``, after a shutdown and after a loss.
-    place: Place | None
+    ownership: OwnershipRecord | None
     retention_s: float
-    #: The wish with which it has started.
-    first_wish: Wish
+    #: The desired state with which it has started.
+    first_desired: DesiredState
     #: The step that it has chosen and not yet taken, with the link that it has seen.
     chosen: tuple[Step, ChainLink | None] | None = None
     #: Whether no other cluster reaches its members.
@@ -103,15 +103,15 @@ def check(holds: object, rule: str) -> None:
 
 
 def run_id(cluster: Cluster) -> str:
-    return cluster.place.run.run_id if cluster.place and cluster.place.run else ""
+    return cluster.ownership.run.run_id if cluster.ownership and cluster.ownership.run else ""
 
 
-def offer_of(place: Place) -> Successor:
-    return Successor(place.cluster, place.run.run_id, REGISTRY) if place.run else Successor(place.cluster)
+def offer_of(record: OwnershipRecord) -> Successor:
+    return Successor(record.cluster, record.run.run_id, REGISTRY) if record.run else Successor(record.cluster)
 
 
-class Look:
-    """Implements ``Seen`` for one cluster of a world."""
+class Observation:
+    """Implements ``Facts`` for one cluster of a world."""
 
     can_call_owner = True
     delays_drain = successor_is_busy = False  # They only delay a step, as a pause does.
@@ -141,102 +141,114 @@ class Look:
 
     @property
     def ready_guest(self) -> Successor | None:
-        places = (each.place for each in self._world.clusters if each.place and not each.is_cut_off)
-        return next((offer_of(place) for place in places if place.standing is Standing.GUEST), None)
+        all_records = (each.ownership for each in self._world.clusters if each.ownership and not each.is_cut_off)
+        return next((offer_of(record) for record in all_records if record.state is OwnershipState.GUEST), None)
 
 
 def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> World:
     own = world.clusters[index]
-    place = own.place
-    assert place is not None
-    check(place.standing not in SERVING or own.is_over, "S4: members are removed before their state is safe")
+    record = own.ownership
+    assert record is not None
+    check(record.state not in SERVING or own.is_over, "S4: members are removed before their state is safe")
     if step.source is Source.DISKS:
         check(own.disks and last and last.kind is not LinkKind.RELEASE, "S3: the disks lack the archive's calls")
-    name, old = f"{place.cluster}{own.n_runs}", own.disks if step.source is Source.DISKS else place.run
+    name, old = f"{record.cluster}{own.n_runs}", own.disks if step.source is Source.DISKS else record.run
     secret = {Secret.NEW: name, Secret.KEPT: old and old.secret_id, Secret.ASKED: last and last.owner.secret_id}
     ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name
     data_name = old.data_name if old and step.source is Source.DISKS else name
-    keeps_s = max(place.run.retention_s if place.run else own.retention_s, step.least_retention_s)
+    keeps_s = max(record.run.retention_s if record.run else own.retention_s, step.least_retention_s)
     run = Run(name, ensemble, step.above_generation + 1, data_name, 0, "", (), secret[step.secret] or "", "", keeps_s)
-    if place.run and own.was_guest and not world.has_failed:
-        check((run.ensemble, run.secret_id) == (place.run.ensemble, place.run.secret_id), "S7: sessions end")
-    if step.standing is Standing.CLAIMING and last and step.source is not Source.RECOVERY:
+    if record.run and own.was_guest and not world.has_failed:
+        check((run.ensemble, run.secret_id) == (record.run.ensemble, record.run.secret_id), "S7: sessions end")
+    if step.state is OwnershipState.CLAIMING and last and step.source is not Source.RECOVERY:
         check(last.kind is LinkKind.RELEASE or last != world.last or world.is_silent, "S1: an owner is deposed")
     was_guest = own.was_guest or step.secret is Secret.ASKED
     fields = {"is_ahead": False, "is_over": False, "was_guest": was_guest, "n_runs": own.n_runs + 1}
     world = world._replace(has_failed=world.has_failed or bool(last and step.secret is Secret.NEW and not was_guest))
-    return world.having(index, place=ownership.begun(place, step, run, last), **fields)
+    return world.having(index, ownership=ownership.begun(record, step, run, last), **fields)
 
 
 def claim(world: World, index: int, after_link: int) -> World | None:
     """Write the claim by put-if-absent. Return None if the chain has gone on."""
     own, last = world.clusters[index], world.last
-    place = own.place
-    assert place is not None
-    assert place.run is not None
+    record = own.ownership
+    assert record is not None
+    assert record.run is not None
     if (0 if last is None else last.number) != after_link:
         return None
-    check(place.wish is not Wish.CALL, "S5: a mere client claims")
+    check(record.desired is not DesiredState.CALL, "S5: a mere client claims")
     if last is not None:
-        is_own = last.owner.run_id == place.deposed
+        is_own = last.owner.run_id == record.deposed
         check(last.kind is LinkKind.RELEASE or world.is_silent or is_own, "S1: an owner is deposed")
-        check(place.run.generation > last.owner.generation, "S2: the generation does not rise")
-        is_kept = not own.was_guest or place.wish is Wish.RECOVER or place.run.retention_s >= last.owner.retention_s
+        check(record.run.generation > last.owner.generation, "S2: the generation does not rise")
+        is_kept = (
+            not own.was_guest
+            or record.desired is DesiredState.RECOVER
+            or record.run.retention_s >= last.owner.retention_s
+        )
         check(is_kept, "S6: a guest shortens the retention")
         lacks = last.owner.ensemble in world.lossy or any(
             each.is_ahead and run_id(each) == last.owner.run_id for each in world.clusters
         )
-        is_same = place.run.ensemble == last.owner.ensemble and place.source is not Source.DISKS
+        is_same = record.run.ensemble == last.owner.ensemble and record.source is not Source.DISKS
         check(not (is_same and lacks), "S3: sessions go on without all calls")
-    return world.written(LinkKind.CLAIM, place.run)
+    return world.written(LinkKind.CLAIM, record.run)
 
 
 def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterator[World]:
     """Yield the world after each write of a step. The process may crash after any of them."""
-    place = world.clusters[index].place
-    assert place is not None
+    record = world.clusters[index].ownership
+    assert record is not None
     if isinstance(step, Begin):
         if step.source is Source.RECOVERY:  # ``recover`` kills its cluster's own run.
-            world = world.having(index, place=replace(place, standing=None, run=None))
+            world = world.having(index, ownership=replace(record, state=None, run=None))
         yield begin(world, index, step, seen)
     elif isinstance(step, End):
-        check(place.standing not in SERVING, "S4: members are removed before their state is safe")
-        yield world.having(index, place=None)
+        check(record.state not in SERVING, "S4: members are removed before their state is safe")
+        yield world.having(index, ownership=None)
     elif isinstance(step, AskForHandOver) and seen is not None:
-        yield world._replace(request=(seen.owner.run_id, offer_of(place)))
+        yield world._replace(request=(seen.owner.run_id, offer_of(record)))
     elif isinstance(step, (Follow, ClaimAfter, Release)):
-        place = ownership.after(place, step)
-        yield (world := world.having(index, place=place))
+        record = ownership.after(record, step)
+        yield (world := world.having(index, ownership=record))
         if isinstance(step, ClaimAfter):
-            is_locked_here = seen is not None and seen.owner == place.run
+            is_locked_here = seen is not None and seen.owner == record.run
             if claimed := world if is_locked_here else claim(world, index, step.after_link):
                 yield claimed
-                yield claimed.having(index, place=place.as_owner(), is_ahead=True)
+                yield claimed.having(index, ownership=record.as_owner(), is_ahead=True)
 
 
-def look(world: World, index: int, own: Cluster | None = None) -> Step | None:
+def seen(world: World, index: int, own: Cluster | None = None) -> Step | None:
     """Return a cluster's next step, None if it waits. ``own`` is what has become of it since it read the last link."""
     own = own or world.clusters[index]
-    if own.place is None:
+    if own.ownership is None:
         return None
-    step = ownership.next_step(own.place, Look(world, own))
-    if isinstance(step, End) and goes_on_elsewhere(world, own.place):
-        check(ownership.next_step(own.place, Look(world, own, holds_here=True)) != step, "S9: holders are cut off")
+    step = ownership.next_step(own.ownership, Observation(world, own))
+    if isinstance(step, End) and goes_on_elsewhere(world, own.ownership):
+        check(
+            ownership.next_step(own.ownership, Observation(world, own, holds_here=True)) != step,
+            "S9: holders are cut off",
+        )
     waits_for = step.reason if isinstance(step, Wait) else ""
-    if not own.place.is_owner:
-        check(not ownership.is_fulfilled(own.place, waits_for, Wish.OWN), "S11: take_over returns in a guest")
-        check(own.place.remote_owner or not ownership.is_fulfilled(own.place, waits_for, None), "S11: nobody is called")
-    if own.is_drained and own.place.run and not ownership.holds_up_drain(own.place, is_drained=True):
-        check(own.place.standing is Standing.CLIENT, "S12: a drain returns while members may serve")
+    if not own.ownership.is_owner:
+        check(
+            not ownership.is_fulfilled(own.ownership, waits_for, DesiredState.OWN), "S11: take_over returns in a guest"
+        )
+        check(
+            own.ownership.remote_owner or not ownership.is_fulfilled(own.ownership, waits_for, None),
+            "S11: nobody is called",
+        )
+    if own.is_drained and own.ownership.run and not ownership.holds_up_drain(own.ownership, is_drained=True):
+        check(own.ownership.state is OwnershipState.CLIENT, "S12: a drain returns while members may serve")
     return None if isinstance(step, Wait) else step
 
 
-def goes_on_elsewhere(world: World, place: Place) -> bool:
+def goes_on_elsewhere(world: World, record: OwnershipRecord) -> bool:
     """Return whether a cluster's sessions are served by another cluster, or are about to be."""
-    last, run = world.last, place.run
+    last, run = world.last, record.run
     if last is None or run is None or world.is_silent:
         return False
-    is_awaited = last.successor is not None and last.successor.cluster != place.cluster
+    is_awaited = last.successor is not None and last.successor.cluster != record.cluster
     is_shared = (run.ensemble, run.secret_id) == (last.owner.ensemble, last.owner.secret_id)
     return is_shared and (is_awaited or last.kind is not LinkKind.RELEASE)
 
@@ -244,14 +256,14 @@ def goes_on_elsewhere(world: World, place: Place) -> bool:
 def members_step(world: World, index: int) -> World | None:
     """Return the world after the next write of a cluster's leader, unless that is only a sign of life."""
     own = world.clusters[index]
-    if own.place is None or own.place.run is None or own.place.standing not in SERVING or own.is_over:
+    if own.ownership is None or own.ownership.run is None or own.ownership.state not in SERVING or own.is_over:
         return None
-    if world.last is None or world.last.owner != own.place.run:  # It is fenced, and saves its state aside.
+    if world.last is None or world.last.owner != own.ownership.run:  # It is fenced, and saves its state aside.
         return world.having(index, is_over=True, is_ahead=False)
-    if own.place.standing is Standing.RELEASING:
-        released = world.written(LinkKind.RELEASE, own.place.run, own.place.successor)
+    if own.ownership.state is OwnershipState.RELEASING:
+        released = world.written(LinkKind.RELEASE, own.ownership.run, own.ownership.successor)
         return released.having(index, is_over=True, is_ahead=False)
-    return world.written(LinkKind.LOG, own.place.run) if world.is_silent else None
+    return world.written(LinkKind.LOG, own.ownership.run) if world.is_silent else None
 
 
 def time_passes(world: World) -> World | None:
@@ -266,55 +278,65 @@ def time_passes(world: World) -> World | None:
 def disturbances(world: World, index: int) -> Iterator[World]:
     """Yield the world after each fault, and each command of an operator, that can happen to one cluster."""
     own = world.clusters[index]
-    place = own.place
-    if place is None:
+    record = own.ownership
+    if record is None:
         return
     failed = world._replace(has_failed=True)
-    lossy = world.lossy | {place.run.ensemble} if place.run and own.is_ahead else world.lossy
-    yield failed._replace(lossy=lossy).having(index, place=None, chosen=None, is_ahead=False, is_over=False)
-    if world.last is not None and world.last.owner == place.run and not own.is_over:
+    lossy = world.lossy | {record.run.ensemble} if record.run and own.is_ahead else world.lossy
+    yield failed._replace(lossy=lossy).having(index, ownership=None, chosen=None, is_ahead=False, is_over=False)
+    if world.last is not None and world.last.owner == record.run and not own.is_over:
         yield failed._replace(is_silent=True).having(index, is_cut_off=True)  # From the bucket and the others.
         yield failed.having(index, is_cut_off=True)  # It goes on writing.
-        if world.clusters[-1].place and not world.clusters[-1].n_runs:
-            yield failed.having(len(world.clusters) - 1, disks=place.run, chosen=None)
-    if place.standing is None or place.wish is Wish.RECOVER:
+        if world.clusters[-1].ownership and not world.clusters[-1].n_runs:
+            yield failed.having(len(world.clusters) - 1, disks=record.run, chosen=None)
+    if record.state is None or record.desired is DesiredState.RECOVER:
         return
     if not own.is_drained:
         yield world.having(index, is_drained=True)
-    for wish in wishes_after_requests(place, own.first_wish) - {place.wish}:
-        yield world.having(index, place=replace(place, wish=wish), chosen=None)
-    if place.standing is Standing.OWNER and not own.is_drained:  # A drained cluster refuses a recovery.
-        recovering = Place(place.cluster, Wish.RECOVER, deposed=run_id(own))
-        yield failed._replace(lossy=lossy).having(index, place=recovering, chosen=None, is_ahead=False, is_over=False)
+    for desired in desired_states_after_requests(record, own.first_desired) - {record.desired}:
+        yield world.having(index, ownership=replace(record, desired=desired), chosen=None)
+    if record.state is OwnershipState.OWNER and not own.is_drained:  # A drained cluster refuses a recovery.
+        recovering = OwnershipRecord(record.cluster, DesiredState.RECOVER, deposed=run_id(own))
+        yield failed._replace(lossy=lossy).having(
+            index, ownership=recovering, chosen=None, is_ahead=False, is_over=False
+        )
 
 
-def wishes_after_requests(place: Place, earlier: Wish) -> set[Wish]:
-    """Return the cluster's wish after each request of a user, and after the failure of the last one."""
-    after = {ownership.requested(place, "", wish) for wish in (None, Wish.CALL, Wish.STAND_BY, Wish.OWN)}
-    check(place.wish is Wish.CALL or Wish.CALL not in after, "S10: a cluster loses the right to take over")
-    undone = ownership.withdrawn(place, place.wish, earlier)
-    check(undone is not Wish.OWN, "S10: a failed take_over goes on asking")
-    if place.wish is Wish.LEAVE:  # An init ends a shutdown that only waits for holders.
-        after.add(ownership.requested(place, Reason.HOLDERS if place.is_outside else "", None))
-    return {*after, undone, ownership.requested(place, "", Wish.LEAVE)}
+def desired_states_after_requests(record: OwnershipRecord, earlier: DesiredState) -> set[DesiredState]:
+    """Return the cluster's desired state after each request of a user, and after the failure of the last one."""
+    after = {
+        ownership.requested(record, "", desired)
+        for desired in (None, DesiredState.CALL, DesiredState.STAND_BY, DesiredState.OWN)
+    }
+    check(
+        record.desired is DesiredState.CALL or DesiredState.CALL not in after,
+        "S10: a cluster loses the right to take over",
+    )
+    undone = ownership.withdrawn(record, record.desired, earlier)
+    check(undone is not DesiredState.OWN, "S10: a failed take_over goes on asking")
+    if record.desired is DesiredState.LEAVE:  # An init ends a shutdown that only waits for holders.
+        after.add(ownership.requested(record, Reason.HOLDERS if record.is_outside else "", None))
+    return {*after, undone, ownership.requested(record, "", DesiredState.LEAVE)}
 
 
 def successors(world: World) -> Iterator[World]:
     for index, own in enumerate(world.clusters):
         if own.chosen is not None:
             yield from act(world.having(index, chosen=None), index, *own.chosen)
-        elif isinstance(step := look(world, index), (Follow, End)):  # These write nothing that others read.
+        elif isinstance(step := seen(world, index), (Follow, End)):  # These write nothing that others read.
             yield from act(world, index, step, world.last)
         elif step is not None:
             yield world.having(index, chosen=(step, world.last))
         if written := members_step(world, index):
             yield written
-            if own.chosen is None and (step := look(world, index, written.clusters[index])):
+            if own.chosen is None and (step := seen(world, index, written.clusters[index])):
                 yield written.having(index, chosen=(step, world.last))
         if world.budget:
             yield from disturbances(world._replace(budget=world.budget - 1), index)
     successor = world.last and world.last.successor
-    is_slow = any(successor and each.place and each.place.cluster == successor.cluster for each in world.clusters)
+    is_slow = any(
+        successor and each.ownership and each.ownership.cluster == successor.cluster for each in world.clusters
+    )
     if world.budget >= is_slow and (later := time_passes(world)):  # A successor that takes so long counts as a fault.
         yield later._replace(budget=world.budget - is_slow)
 
@@ -329,7 +351,7 @@ def check_settles(world: World, settled: set[World]) -> None:
         for index in range(len(world.clusters)):
             world = members_step(world, index) or world
             chosen, world = world.clusters[index].chosen, world.having(index, chosen=None)
-            if chosen or (step := look(world, index)):
+            if chosen or (step := seen(world, index)):
                 *_, world = world, *act(world, index, *(chosen or (step, world.last)))  # type: ignore[arg-type]
         if world == before and (world := time_passes(world) or world) == before:
             check_is_settled(world)
@@ -338,21 +360,31 @@ def check_settles(world: World, settled: set[World]) -> None:
 
 
 def check_is_settled(world: World) -> None:
-    places = [(each.place, each.is_drained) for each in world.clusters if each.place is not None]
-    owners = [place for place, _ in places if place.standing is Standing.OWNER]
-    may_own = any(place.wish is not Wish.CALL and not is_drained for place, is_drained in places)
+    all_records = [(each.ownership, each.is_drained) for each in world.clusters if each.ownership is not None]
+    owners = [record for record, _ in all_records if record.state is OwnershipState.OWNER]
+    may_own = any(record.desired is not DesiredState.CALL and not is_drained for record, is_drained in all_records)
     check(len(owners) == may_own, f"S8: the archive has {len(owners)} owners")
-    check(all(place.wish in (Wish.CALL, Wish.STAND_BY) for place, is_drained in places if not is_drained), "S8: a wish")
-    for place, _ in places if owners else ():
+    check(
+        all(
+            record.desired in (DesiredState.CALL, DesiredState.STAND_BY)
+            for record, is_drained in all_records
+            if not is_drained
+        ),
+        "S8: a desired state",
+    )
+    for record, _ in all_records if owners else ():
         owner = owners[0].run
         assert owner is not None
-        follows = place.remote_owner and place.remote_owner.run_id == owner.run_id and place.run
-        check(place is owners[0] or (follows and follows.secret_id == owner.secret_id), "S8: a cluster calls nobody")
+        follows = record.remote_owner and record.remote_owner.run_id == owner.run_id and record.run
+        check(record is owners[0] or (follows and follows.secret_id == owner.secret_id), "S8: a cluster calls nobody")
 
 
-def search(wishes: tuple[Wish, ...], budget: int) -> int:
-    """Visit every state of clusters that start at once with these wishes. Return their number, or raise Breach."""
-    clusters = (Cluster(Place("abc"[index], wish), 3.0 - index, wish) for index, wish in enumerate(wishes))
+def search(desired_states: tuple[DesiredState, ...], budget: int) -> int:
+    """Visit every state of clusters that start at once with these desired states. Return their number, or raise Breach."""
+    clusters = (
+        Cluster(OwnershipRecord("abc"[index], desired), 3.0 - index, desired)
+        for index, desired in enumerate(desired_states)
+    )
     first = World(tuple(clusters), budget=budget)
     parents: dict[World, World | None] = {first: None}
     waiting, settled = deque([first]), set[World]()
@@ -375,9 +407,9 @@ def search(wishes: tuple[Wish, ...], budget: int) -> int:
 def summary(world: World) -> str:
     last = world.last and f"{world.last.number} {world.last.kind.value} {world.last.owner.run_id}"
     parts = (
-        f"{run_id(each)} {each.place.standing and each.place.standing.value} ({each.place.wish.value})"
+        f"{run_id(each)} {each.ownership.state and each.ownership.state.value} ({each.ownership.desired.value})"
         f"{' drained' * each.is_drained}{' cut off' * each.is_cut_off} {each.chosen[0] if each.chosen else ''}"
-        if each.place
+        if each.ownership
         else "-"
         for each in world.clusters
     )

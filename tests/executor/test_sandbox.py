@@ -34,10 +34,10 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.sealed import seal
 from concoord_ray.protocol.commands import (
-    EDITION,
     ENTROPY_BYTES,
-    FIRST_EDITION,
-    SECOND_EDITION,
+    RULES_0_1,
+    RULES_0_2,
+    RULES_VERSION,
     Batch,
     Entry,
     Resume,
@@ -61,16 +61,16 @@ def new_machine() -> StateMachine:
 class SandboxedLog(Log):
     """Executes in the sandbox. The second state machine is restored from a snapshot of the first before every slot."""
 
-    def __init__(self, secret: str = "a", edition: int = EDITION) -> None:
+    def __init__(self, secret: str = "a", rules_version: int = RULES_VERSION) -> None:
         super().__init__()
         self.machines = [new_machine(), new_machine()]
         self.batches: list[Batch] = []
-        self._secret, self._edition = secret, edition
+        self._secret, self._rules_version = secret, rules_version
 
     def decide(self, *entries: Entry, verdicts: Sequence[Verdict] = ()) -> list[Reply]:
         slot = len(self.batches)
-        entropy = hashlib.sha256(f"{self._secret}{slot}".encode()).digest() if self._edition > FIRST_EDITION else b""
-        rules: dict[str, Any] = {"verdicts": tuple(verdicts), "edition": self._edition, "entropy": entropy}
+        entropy = hashlib.sha256(f"{self._secret}{slot}".encode()).digest() if self._rules_version > RULES_0_1 else b""
+        rules: dict[str, Any] = {"verdicts": tuple(verdicts), "rules_version": self._rules_version, "entropy": entropy}
         self.batches.append(Batch(self.time_ns, BEGAN_NS + self.time_ns, entries, **rules))
         with SANDBOX:
             snapshot = bytes(self.machines[0].snapshot())
@@ -95,9 +95,9 @@ class Runner:
         return function()
 
 
-def runner(secret: str = "a", edition: int = EDITION) -> Callable[[Callable[[], Any]], Any]:
+def runner(secret: str = "a", rules_version: int = RULES_VERSION) -> Callable[[Callable[[], Any]], Any]:
     """Return a function that runs its argument in a method, on two replicas that must agree."""
-    client = SandboxedLog(secret, edition).open()
+    client = SandboxedLog(secret, rules_version).open()
     object_id = client.create(Runner)
     return lambda function: client.call(object_id, "run", function)
 
@@ -320,8 +320,8 @@ class Stamps:
         return self.waited, self.seen
 
 
-def stamps(edition: int) -> Any:
-    log = SandboxedLog(edition=edition)
+def stamps(rules_version: int) -> Any:
+    log = SandboxedLog(rules_version=rules_version)
     client = log.open()
     noted = client.create(Stamps)
     for passed_ns in (0, 2000, SECOND_NS, 1):
@@ -333,7 +333,7 @@ def stamps(edition: int) -> Any:
 
 
 def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> None:
-    waited, seen = stamps(EDITION)
+    waited, seen = stamps(RULES_VERSION)
     assert (waited, len(seen)) == (10, 54)
     for clock in zip(*seen, strict=True):
         assert list(clock) == sorted(set(clock))
@@ -341,7 +341,7 @@ def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> No
 
 
 def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:
-    assert len({each[0] for each in stamps(SECOND_EDITION)[1]}) == 3  # A float hides the last nanosecond.
+    assert len({each[0] for each in stamps(RULES_0_2)[1]}) == 3  # A float hides the last nanosecond.
 
 
 class Expiring:
@@ -370,7 +370,7 @@ def test_the_clocks_of_a_replica_do_not_reach_a_snapshot_an_upgrade_or_a_compari
     assert client.call(expiring, "left") == pytest.approx([500, 500], abs=1e-5)
     with SANDBOX:
         for machine in log.machines:
-            machine.apply_batch(machine.next_slot, Batch(0, 0, (), edition=EDITION, compares=True))
+            machine.apply_batch(machine.next_slot, Batch(0, 0, (), rules_version=RULES_VERSION, compares=True))
     first, second = (machine.take_applied().digests for machine in log.machines)
     assert first == second
     assert first[0].objects
@@ -439,8 +439,8 @@ def test_a_verdict_on_one_object_shifts_no_values(*, keeps_calls: bool) -> None:
     assert client.call(blamed, "all") == (answered[0] if keeps_calls else answered[0][:1])
 
 
-def test_a_log_of_the_first_edition_is_replayed_without_the_sandbox() -> None:
-    run = runner(edition=FIRST_EDITION)
+def test_a_log_of_the_first_rules_is_replayed_without_the_sandbox() -> None:
+    run = runner(rules_version=RULES_0_1)
     assert run(lambda: concoord.random().random()) == random.Random(f"here/2/{1 + (1 << 32)}").random()
     assert run(lambda: time.time() > concoord.now() + 1e6)
     state = random.getstate()
@@ -481,12 +481,12 @@ FIRST_IMPORT = """
 import importlib, sys
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import EDITION, Batch
+from concoord_ray.protocol.commands import RULES_VERSION, Batch
 from tests.machine.log import Log
 
 class Sandboxed(Log):
     def decide(self, *entries):
-        batch = Batch(1, 1, entries, edition=EDITION, entropy=bytes(32))
+        batch = Batch(1, 1, entries, rules version=RULES_VERSION, entropy=bytes(32))
         for machine in self.machines:
             machine.apply_batch(machine.next_slot, batch)
         first, second = (machine.take_applied().replies for machine in self.machines)

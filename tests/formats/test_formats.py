@@ -176,7 +176,7 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
 def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would execute the new votes by the rules of the first edition."""
+    """It would execute the new votes by the rules of the rules of 0.1.0."""
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
         assert storage.manifest is not None
@@ -185,8 +185,8 @@ def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
         read_votes(tmp_path / "acceptor-0")
 
 
-def test_a_replay_draws_what_the_second_edition_has_drawn() -> None:
-    """A log has only the leader's entropy, so other values need another edition."""
+def test_a_replay_draws_what_the_second_rules_has_drawn() -> None:
+    """A log has only the leader's entropy, so other values need another rules version."""
     drawn = runner()(lambda: [uuid.uuid4().hex, secrets.token_hex(4), random.random(), concoord.random().random()])
     assert drawn == ["a272300b8bee48a9948fad582146ea54", "525722a0", 0.022651123834819376, 0.924986873918987]
 

@@ -14,22 +14,22 @@ from msgspec.structs import replace
 import concoord_ray as concoord
 from concoord_ray.archive.joining import offer
 from concoord_ray.archive.link import Contact, Successor
-from concoord_ray.archive.ownership import Reason, Wish
+from concoord_ray.archive.ownership import DesiredState, Reason
 from concoord_ray.caller.attachment import attachment_to
 from concoord_ray.cluster import archiving
 from concoord_ray.cluster.records import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import QuorumLost
 from concoord_ray.handover import claiming, desired_state, observer
-from concoord_ray.handover.observer import Look, Lookout
+from concoord_ray.handover.observer import Observation, Observer
 from concoord_ray.paxos.messages import Member, Role
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
 
 
-def look() -> Look:
+def seen() -> Observation:
     """Return the look of a cluster to which the test's process does not belong."""
-    return Look(Lookout("default", Config(archive="file:///unused")), Run(attachment_to("default").plan), 0.0)
+    return Observation(Observer("default", Config(archive="file:///unused")), Run(attachment_to("default").plan), 0.0)
 
 
 @pytest.mark.parametrize(("listed", "may_hold"), [(1, True), (2, False)])
@@ -38,7 +38,7 @@ def test_a_cluster_may_hold_the_objects_that_are_not_listed(
 ) -> None:
     monkeypatch.setattr(observer, "_LISTED", listed)
     with concoord.Lock.remote(), concoord.Lock.remote():
-        assert look().holds_here is may_hold
+        assert seen().holds_here is may_hold
 
 
 @pytest.mark.parametrize(("listed", "may_hold"), [(1, True), (2, False)])
@@ -48,13 +48,16 @@ def test_a_cluster_may_have_the_holders_that_are_not_listed(
     monkeypatch.setattr(observer, "_LISTED", listed)
     semaphore = concoord.Semaphore.remote(2)
     with semaphore, semaphore:
-        assert look().holds_here is may_hold
+        assert seen().holds_here is may_hold
 
 
 def test_a_cluster_may_hold_something_in_an_ensemble_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(observer, "all_uses", Mock(side_effect=QuorumLost))
-    assert look().holds_here
-    assert look().explain(Reason.HOLDERS, Wish.LEAVE) == "Something may still be held: the ensemble does not answer."
+    assert seen().holds_here
+    assert (
+        seen().explain(Reason.HOLDERS, DesiredState.LEAVE)
+        == "Something may still be held: the ensemble does not answer."
+    )
 
 
 @pytest.mark.parametrize(
@@ -74,5 +77,5 @@ def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_
         desired_state, "time", Mock(monotonic=lambda: 0.0, sleep=lambda _: offer(bucket, plan.run_id, ready))
     )
     monkeypatch.setattr(claiming, "members_answer", lambda members, _: bool(members))
-    monkeypatch.setattr(Look, "holds_here", holds)
+    monkeypatch.setattr(Observation, "holds_here", holds)
     assert desired_state._await_guest(Run(plan), timeout_s) is is_awaited

@@ -13,7 +13,7 @@ from concoord_ray.pickling import values
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
 from concoord_ray.protocol.commands import (
-    EDITION,
+    RULES_VERSION,
     About,
     Batch,
     Call,
@@ -97,7 +97,7 @@ class Log:
         crowded, replied = self.applied.crowded, tuple(self.applied.replied)
         now_ns = self.time_ns
         batch = encode_message(
-            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, edition=EDITION, replied=replied)
+            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, rules_version=RULES_VERSION, replied=replied)
         )
         outcomes = []
         for machine in self.machines:

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import EDITION, Batch, Entry, encode_message
+from concoord_ray.protocol.commands import RULES_VERSION, Batch, Entry, encode_message
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from tests.machine.log import Log, describe
@@ -22,7 +22,7 @@ class RestoredLog(Log):
 
     def decide(self, *entries: Entry) -> list[Reply]:
         batch = encode_message(
-            Batch(self.time_ns, self.time_ns, entries, applied_below=len(self.batches), edition=EDITION)
+            Batch(self.time_ns, self.time_ns, entries, applied_below=len(self.batches), rules_version=RULES_VERSION)
         )
         outcomes = []
         for machine in self.machines:

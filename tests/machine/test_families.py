@@ -28,7 +28,7 @@ from concoord_ray.objects import (
 )
 from concoord_ray.objects.locks import Lock
 from concoord_ray.protocol.commands import (
-    SECOND_EDITION,
+    RULES_0_2,
     Acknowledge,
     Batch,
     Call,
@@ -285,7 +285,7 @@ def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog
 
 def test_containers_stay_in_a_log_of_an_earlier_release_and_go_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("tests.machine.log.EDITION", SECOND_EDITION)
+        patch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
         client = Log().open()
         families = [family(client, cls, name=cls.__name__) for cls in (Map, Event)]
         for each in families:

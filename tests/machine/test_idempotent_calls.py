@@ -16,7 +16,17 @@ from concoord_ray.machine import freezing
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, PriorityQueue, Queue, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.pickling import values
-from concoord_ray.protocol.commands import EDITION, Batch, Call, CallKey, Cancel, CloseSession, Delete, Resume, Verdict
+from concoord_ray.protocol.commands import (
+    RULES_VERSION,
+    Batch,
+    Call,
+    CallKey,
+    Cancel,
+    CloseSession,
+    Delete,
+    Resume,
+    Verdict,
+)
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.store.table import refuse, value
 from tests.machine.log import Client, Log, calling, error, refused, result
@@ -336,7 +346,7 @@ def test_replicas_do_not_compare_the_result_of_a_readonly_method() -> None:
     log = Log()
     client = log.open()
     call = keyed("a", client.create(Till), "clock")
-    batch = Batch(log.time_ns, log.time_ns, (client.entry(call), client.entry(call)), edition=EDITION)
+    batch = Batch(log.time_ns, log.time_ns, (client.entry(call), client.entry(call)), rules_version=RULES_VERSION)
     for machine in log.machines:
         machine.apply_batch(machine.next_slot, batch)
         first, second = map(result, machine.take_applied().replies)

@@ -6,7 +6,7 @@ import pytest
 
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Map, RateLimiter, Set
-from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, Batch, Entry
+from concoord_ray.protocol.commands import RULES_0_1, RULES_VERSION, Batch, Entry
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import now
 from tests.machine.log import SECOND_NS, Client, Log
@@ -25,9 +25,9 @@ class Watch:
 class ClockedLog(Log):
     """Has a wall clock that can be wrong. The second state machine restarts from a snapshot before every slot."""
 
-    def __init__(self, edition: int = EDITION) -> None:
+    def __init__(self, rules_version: int = RULES_VERSION) -> None:
         super().__init__()
-        self.edition, self.ahead_s = edition, 0.0
+        self.rules_version, self.ahead_s = rules_version, 0.0
 
     @property
     def right_s(self) -> float:
@@ -38,7 +38,9 @@ class ClockedLog(Log):
         second.restore(first.snapshot())
         wall_ns = BEGAN_S * SECOND_NS + self.time_ns + round(self.ahead_s * SECOND_NS)
         for machine in self.machines:
-            machine.apply_batch(machine.next_slot, Batch(self.time_ns, wall_ns, entries, edition=self.edition))
+            machine.apply_batch(
+                machine.next_slot, Batch(self.time_ns, wall_ns, entries, rules_version=self.rules_version)
+            )
         replies = first.take_applied().replies
         assert replies == second.take_applied().replies
         return replies
@@ -87,7 +89,7 @@ def test_items_expire_on_time_whatever_the_clock_shows(cls: type, write: str, ah
 
 
 def test_a_log_of_the_first_release_keeps_its_answers_and_its_stuck_clock_ends_with_it() -> None:
-    log = ClockedLog(FIRST_EDITION)
+    log = ClockedLog(RULES_0_1)
     client = log.open()
     watch, items = client.create(Watch), client.create(Map, {"lost": 1}, 600)
     log.be_wrong(DAY_S, 2)
@@ -95,7 +97,7 @@ def test_a_log_of_the_first_release_keeps_its_answers_and_its_stuck_clock_ends_w
     client.call(items, "set", "stuck", 1, 5)
     log.pass_time(60)
     assert (client.call(watch, "time"), client.call(items, "keys")) == (stuck_s, ["stuck"])
-    log.edition = EDITION
+    log.rules_version = RULES_VERSION
     log.pass_time(4)
     assert (client.call(watch, "time"), client.call(items, "keys")) == (log.right_s, ["stuck"])
     log.pass_time(1)
@@ -103,11 +105,11 @@ def test_a_log_of_the_first_release_keeps_its_answers_and_its_stuck_clock_ends_w
 
 
 def test_an_item_of_the_first_release_keeps_the_time_that_it_had_left() -> None:
-    log = ClockedLog(FIRST_EDITION)
+    log = ClockedLog(RULES_0_1)
     client = log.open()
     items = client.create(Map, {"old": 1}, 600)
     log.pass_time(100)
-    log.edition, log.ahead_s = EDITION, DAY_S  # The ensemble was stopped for a day.
+    log.rules_version, log.ahead_s = RULES_VERSION, DAY_S  # The ensemble was stopped for a day.
     client.call(items, "set", "new", 1, 501)
     log.pass_time(499)
     assert client.call(items, "keys") == ["old", "new"]
@@ -124,10 +126,12 @@ def copied(source: Log, name: str, client: Client) -> int:
     return int(reinstated(client, earlier.reinstatement(info, name, "elsewhere")))
 
 
-@pytest.mark.parametrize("edition", [FIRST_EDITION, EDITION])
+@pytest.mark.parametrize("rules_version", [RULES_0_1, RULES_VERSION])
 @pytest.mark.parametrize("age_s", [0, 2 * DAY_S])
-def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_left(age_s: int, edition: int) -> None:
-    source, log = ClockedLog(edition), ClockedLog()
+def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_left(
+    age_s: int, rules_version: int
+) -> None:
+    source, log = ClockedLog(rules_version), ClockedLog()
     source.pass_time(age_s)
     log.pass_time(DAY_S)
     there, client = source.open(), log.open()

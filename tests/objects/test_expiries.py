@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
-from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, SECOND_EDITION
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION
 from tests.machine.log import Handle
 from tests.objects.calls import RestoredStory, Story
 
@@ -160,12 +160,12 @@ def test_a_late_extension_does_not_reach_another_thread_of_the_process(cls: type
 
 @pytest.mark.parametrize(("cls", "args", "acquire"), [(Semaphore, (2,), "acquire"), (RWLock, (), "acquire_read")])
 @pytest.mark.parametrize(
-    ("edition", "renewer", "told", "left"),
+    ("rules_version", "renewer", "told", "left"),
     [
-        (EDITION, "a:1", True, ["1"]),
-        (EDITION, "a:3", RuntimeError, []),
-        (SECOND_EDITION, "a:1", True, ["1"]),
-        (SECOND_EDITION, "a:3", True, ["1", "2"]),
+        (RULES_VERSION, "a:1", True, ["1"]),
+        (RULES_VERSION, "a:3", RuntimeError, []),
+        (RULES_0_2, "a:1", True, ["1"]),
+        (RULES_0_2, "a:3", True, ["1", "2"]),
     ],
 )
 def test_an_extension_renews_no_grant_of_another_thread_except_in_an_older_log(
@@ -173,12 +173,12 @@ def test_an_extension_renews_no_grant_of_another_thread_except_in_an_older_log(
     cls: type,
     args: Any,
     acquire: str,
-    edition: int,
+    rules_version: int,
     renewer: str,
     told: Any,
     left: Any,
 ) -> None:
-    monkeypatch.setattr("tests.machine.log.EDITION", edition)
+    monkeypatch.setattr("tests.machine.log.RULES_VERSION", rules_version)
     story = Story(cls, *args)
     story.does("a:1", acquire, ttl=1)
     story.does("a:2", acquire, ttl=1)
@@ -287,8 +287,8 @@ def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: l
         story.passes(1)
 
 
-def test_a_forced_release_in_a_log_of_the_first_edition_is_replayed_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.machine.log.EDITION", FIRST_EDITION)
+def test_a_forced_release_in_a_log_of_the_first_rules_is_replayed_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_1)
     story = Story(Lock)
     story.call("a", "acquire")
     story.call("b", "force_release")

@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import WorkQueue
-from concoord_ray.protocol.commands import EDITION, FIRST_EDITION, SECOND_EDITION, Batch, CallKey
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, CallKey
 from tests.machine.log import Handle, calling, error, result
 from tests.objects.calls import RestoredStory, Story
 
@@ -186,9 +186,13 @@ def test_a_cancelled_put_removes_the_items_that_were_not_delivered() -> None:
     assert drain(story) == [("a", 2), ("b", 2)]
 
 
-@pytest.mark.parametrize("edition", [FIRST_EDITION, EDITION])
-def test_a_cancelled_put_leaves_the_items_of_the_puts_around_it(monkeypatch: pytest.MonkeyPatch, edition: int) -> None:
-    monkeypatch.setattr("tests.machine.log.EDITION", edition)  # In the first, the ids of all items are consecutive.
+@pytest.mark.parametrize("rules_version", [RULES_0_1, RULES_VERSION])
+def test_a_cancelled_put_leaves_the_items_of_the_puts_around_it(
+    monkeypatch: pytest.MonkeyPatch, rules_version: int
+) -> None:
+    monkeypatch.setattr(
+        "tests.machine.log.RULES_VERSION", rules_version
+    )  # In the first, the ids of all items are consecutive.
     story = Story(WorkQueue)
     for who in ("before", "cancelled", "after"):
         story.does(who, "put_many", [who] * 2)
@@ -342,8 +346,8 @@ def test_a_postponed_item_goes_behind_the_others_and_the_last_rejection_ends_a_j
     assert story.read("dead_letters") == [DeadLetter("b", b.id, 1, ""), DeadLetter("a", a.id, 1, "no")]
 
 
-def test_a_log_of_the_second_edition_has_no_release_with_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.machine.log.EDITION", SECOND_EDITION)
+def test_a_log_of_the_second_rules_has_no_release_with_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
     story = Story(WorkQueue)
     story.call("p", "put", "a")
     delivery = story.call("c", "receive")
@@ -419,16 +423,16 @@ def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_anot
         later.restore(moving.moved_to(name))
         put = client.entry(calling(story.object_id, "put_many", range(100)))
         now_ns = story.log.time_ns
-        later.apply_batch(later.next_slot, Batch(now_ns, now_ns, (put,), last_token=token, edition=EDITION))
+        later.apply_batch(later.next_slot, Batch(now_ns, now_ns, (put,), last_token=token, rules_version=RULES_VERSION))
         ids += result(client.only(later.take_applied().replies))
     assert len(set(ids)) == len(ids)
     assert max(ids) < 2**53
 
 
-def test_a_log_of_the_first_edition_is_replayed_as_it_was_executed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_of_the_first_rules_is_replayed_as_it_was_executed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Release 0.1.0 gives these answers."""
     with monkeypatch.context() as patch:
-        patch.setattr("tests.machine.restored.EDITION", FIRST_EDITION)
+        patch.setattr("tests.machine.restored.RULES_VERSION", RULES_0_1)
         story = RestoredStory(WorkQueue, maxsize=2)
         client = story.session("p")
         assert story.does("p", "put", "no", priority=1) == story.does("p", "receive", detach=True) == {"p": TypeError}

@@ -19,7 +19,7 @@ INSIDE = {
     "TLSFailed": "A connection.",
     "OtherFormat": "The search for data on the disks, which reports it as a refusal to start.",
     "OtherVersion": "A client, or the reader of a record. To users it is a ConfigurationError.",
-    "Overtaken": "init, which looks at the archive again. To users it is a ConfigurationError.",
+    "ClaimLost": "init, which looks at the archive again. To users it is a ConfigurationError.",
     "WrongMember": "A connection.",
 }
 

@@ -62,4 +62,4 @@ def test_a_follower_follows_the_leader_with_the_highest_ballot() -> None:
     one.follow(replica(1), ballot(5, 1), 0.0)
     one.follow(replica(2), ballot(4, 2), 0.0)
     assert one.leader_ballot == ballot(5, 1)
-    assert one.standing is Candidacy.FOLLOWER
+    assert one.candidacy is Candidacy.FOLLOWER

@@ -41,7 +41,7 @@ def scout(index: int = 0, now_s: float = 0.0, config: Config = CONFIG) -> Replic
     one = follower(index, now_s, config=config)
     one.tick(now_s + index)
     pong_from(one, 0, 1, now_s=now_s + index)
-    assert one.election.standing is Candidacy.SCOUT
+    assert one.election.candidacy is Candidacy.SCOUT
     sent(one.outputs)
     return one
 
@@ -79,10 +79,10 @@ def test_a_candidate_first_asks_whether_it_reaches_a_majority() -> None:
     one = follower()
     one.tick(0.0)
     assert {type(message) for _, message in sent(one.outputs)} == {Ping, CatchUp}
-    assert one.election.standing is Candidacy.CANDIDATE
+    assert one.election.candidacy is Candidacy.CANDIDATE
     one.receive(acceptor(0), Pong(0, BOTTOM, 0, 0), 0.0)
     one.receive(acceptor(0), Pong(0, BOTTOM, 0, 0), 0.0)
-    assert one.election.standing is Candidacy.CANDIDATE
+    assert one.election.candidacy is Candidacy.CANDIDATE
     one.receive(acceptor(2), Pong(0, BOTTOM, 0, 0), 0.0)
     assert [message for _, message in sent(one.outputs)] == [P1a(view(), one.leader.ballot, 0)] * 3
 
@@ -93,7 +93,7 @@ def test_acceptors_outside_the_view_do_not_count_for_a_majority() -> None:
     for stranger in (acceptor(1, incarnation=1), acceptor(1, incarnation=2), replica(1)):
         one.receive(stranger, Pong(0, BOTTOM, 0, 0), 0.0)
     one.receive(acceptor(0), Pong(0, BOTTOM, 0, 0), 0.0)
-    assert one.election.standing is Candidacy.CANDIDATE
+    assert one.election.candidacy is Candidacy.CANDIDATE
 
 
 def test_a_candidate_raises_its_ballot_above_all_it_has_heard_of() -> None:
@@ -112,7 +112,7 @@ def test_a_candidate_ignores_answers_to_an_earlier_ping() -> None:
     one.tick(10.0)
     for index in range(3):
         one.receive(acceptor(index), Pong(0, BOTTOM, 0, 0), 10.0)
-    assert one.election.standing is Candidacy.CANDIDATE
+    assert one.election.candidacy is Candidacy.CANDIDATE
 
 
 def test_a_restarted_replica_does_not_depose_a_live_leader() -> None:
@@ -124,7 +124,7 @@ def test_a_restarted_replica_does_not_depose_a_live_leader() -> None:
     one.tick(0.1)
     one.receive(replica(1), Heartbeat(0, ballot(4, 1), 0, 0), 0.2)
     assert one.election.leader == replica(1)
-    assert one.election.standing is Candidacy.FOLLOWER
+    assert one.election.candidacy is Candidacy.FOLLOWER
 
 
 def test_a_restarted_replica_starts_an_election_if_it_hears_from_no_leader() -> None:

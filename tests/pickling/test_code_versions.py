@@ -16,7 +16,7 @@ import pytest
 
 from concoord_ray.pickling import values
 from concoord_ray.pickling.code_versions import required_packages, version_of
-from concoord_ray.protocol.commands import EDITION, SECOND_EDITION
+from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import Client, Log, calling, error, no_handles, refused, result
 from tests.machine.restored import RestoredLog
@@ -550,12 +550,12 @@ class Ledger:
         return size(value)
 
 
-@pytest.mark.parametrize(("edition", "expected"), [(EDITION, [1, 1, 2, 1]), (SECOND_EDITION, [1, 3, 6, 3])])
+@pytest.mark.parametrize(("rules_version", "expected"), [(RULES_VERSION, [1, 1, 2, 1]), (RULES_0_2, [1, 3, 6, 3])])
 def test_cached_methods_do_the_same_on_a_restored_replica(
-    edition: int, expected: list[int], monkeypatch: pytest.MonkeyPatch
+    rules_version: int, expected: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Release 0.2.0 has emptied the caches for each command, and so does the replay of its log."""
-    monkeypatch.setattr("tests.machine.restored.EDITION", edition)
+    monkeypatch.setattr("tests.machine.restored.RULES_VERSION", rules_version)
     log = RestoredLog()
     client = log.open()
     ledger = client.create(Ledger)

@@ -24,13 +24,13 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.contents import list_archives
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.archive.ownership import Reason, Wish
+from concoord_ray.archive.ownership import DesiredState, Reason
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.cluster.archiving import best_report
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.handover.flush import await_archive
-from concoord_ray.handover.observer import Look, Lookout
+from concoord_ray.handover.observer import Observation, Observer
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved_state import SavedState
@@ -361,5 +361,7 @@ def test_a_second_cluster_with_other_tls_settings_is_told_so(
 ) -> None:
     archived.flush()
     use(monkeypatch, certificates)
-    look = Look(Lookout(archived.ensemble.name, archived.ensemble.config), None, 0.0)
-    assert "none of its members answers here (This process uses TLS" in look.explain(Reason.SILENCE, Wish.STAND_BY)
+    look = Observation(Observer(archived.ensemble.name, archived.ensemble.config), None, 0.0)
+    assert "none of its members answers here (This process uses TLS" in look.explain(
+        Reason.SILENCE, DesiredState.STAND_BY
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.roles import memory, process_priority
-from concoord_ray.roles.process_priority import CpuWaits, make_expendable, take_precedence
+from concoord_ray.roles.process_priority import CpuWaits, make_expendable, raise_priority
 
 GB = 1 << 30
 CHILD = 1 << 23
@@ -44,7 +44,7 @@ def test_a_member_ranks_with_its_raylet_and_its_executor_goes_first(
 ) -> None:
     own, parent, child = (f"{pid}/oom_score_adj" for pid in (os.getpid(), os.getppid(), CHILD))
     write(proc, {own: 1000, parent: raylet, child: 0, "meminfo": f"MemTotal: {64 << 20} kB", **groups})
-    take_precedence()
+    raise_priority()
     make_expendable(CHILD)
     assert (int((proc / own).read_text()), int((proc / child).read_text())) == (raylet, executor)
 
@@ -63,13 +63,13 @@ def test_every_thread_gets_as_much_priority_as_is_permitted(
     write(proc, {f"self/task/{thread}": "" for thread in threads if thread >= CHILD})
     monkeypatch.setattr(os, "getpriority", lambda _, thread: threads[thread])
     monkeypatch.setattr(os, "setpriority", set_priority)
-    take_precedence()
+    raise_priority()
     assert list(threads.values()) == [0, expected, expected, -3]
 
 
 @pytest.mark.usefixtures("proc")
 def test_a_system_without_proc_is_left_alone() -> None:
-    take_precedence()
+    raise_priority()
     make_expendable(CHILD)
     assert not CpuWaits.measure().is_starved_since(CpuWaits(0.0, 0.0, 0))
 

@@ -16,7 +16,7 @@ from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import (
-    EDITION,
+    RULES_VERSION,
     Batch,
     Entry,
     ListMissingCode,
@@ -45,7 +45,9 @@ class RecordedLog(Log):
     def decide(self, *entries: Entry) -> list[Reply]:
         self.time_ns += SECOND_NS
         replied = tuple(self.applied.replied)
-        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries, edition=EDITION, replied=replied)))
+        self.values.append(
+            encode_message(Batch(self.time_ns, self.time_ns, entries, rules_version=RULES_VERSION, replied=replied))
+        )
         return super().decide(*entries)
 
     def saved(self) -> SavedState:

@@ -137,6 +137,6 @@ def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) ->
         assert not core.is_leader
         role._displace(role._service, role.participant.me)
         core.tick(core.election.deadline_s)
-        assert core.election.standing is Candidacy.CANDIDATE
+        assert core.election.candidacy is Candidacy.CANDIDATE
 
     asyncio.run(main())

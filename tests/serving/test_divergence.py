@@ -21,7 +21,7 @@ from concoord_ray.objects import Counter, Queue
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import EDITION, SECOND_EDITION, Batch, Outcome, Verdict, decode_batch
+from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Batch, Outcome, Verdict, decode_batch
 from concoord_ray.protocol.executor_results import Applied, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.runtime.methods import readonly
@@ -63,7 +63,7 @@ def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lam
     client = log.open()
     oracle = client.create(Oracle)
     waiting = (client.entry(calling(oracle, "wait")),) if method == "hand_on" else ()
-    batch = Batch(0, 0, (*waiting, client.entry(calling(oracle, method))), edition=EDITION)
+    batch = Batch(0, 0, (*waiting, client.entry(calling(oracle, method))), rules_version=RULES_VERSION)
     for machine, answer in zip(log.machines, (answered, replayed), strict=True):
         machine.objects[oracle].instance.answer = answer
         machine.objects[oracle].instance.hidden = machine is log.machines[0]
@@ -141,12 +141,12 @@ def test_of_a_librarys_object_only_public_attributes_count_and_only_in_one_versi
 
 
 def test_no_digests_are_kept_of_shipped_objects_or_of_an_earlier_releases_log() -> None:
-    for cls, method, edition in ((Queue, "qsize", EDITION), (Oracle, "ask", SECOND_EDITION)):
+    for cls, method, rules_version in ((Queue, "qsize", RULES_VERSION), (Oracle, "ask", RULES_0_2)):
         log = Log()
         client = log.open()
         entry, machine = client.entry(calling(client.create(cls), method)), log.machines[0]
-        machine.state.edition = edition
-        machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), edition=edition))
+        machine.state.rules_version = rules_version
+        machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
         assert machine.state.unchecked == {}
 
 
@@ -359,7 +359,7 @@ def test_every_called_object_is_compared_also_by_a_replica_that_was_restored_mea
     reports = []
     for machine in (first, restored):
         assert machine.take_applied().compare_at_ns is not None
-        machine.apply_batch(machine.next_slot, Batch(0, 0, (), edition=EDITION, compares=True))
+        machine.apply_batch(machine.next_slot, Batch(0, 0, (), rules_version=RULES_VERSION, compares=True))
         applied = machine.take_applied()
         assert applied.compare_at_ns is None
         reports += applied.digests

@@ -16,7 +16,7 @@ import pytest
 from typing_extensions import override
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.caller.reference_counting import Lifeline
+from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client import leader_client
 from concoord_ray.client.client import Client
 from concoord_ray.paxos.messages import Member, Role
@@ -70,7 +70,7 @@ class LocalEnsemble:
     def make(self, cls: type, *args: Any, **kwargs: Any) -> Handle[Any]:
         """Create an object of a class."""
         info = self.client.call(creation(cls, *args, **kwargs))
-        return self._handle(info, Lifeline.of_creator(info.object_id, self.client))
+        return self._handle(info, CountedReference.of_creator(info.object_id, self.client))
 
     def make_elsewhere(self, cls: type, *args: Any) -> Handle[Any]:
         """Create an object by another process, so that this one needs no session."""
@@ -89,8 +89,8 @@ class LocalEnsemble:
         ]
         return result(replies[0]) if replies else None
 
-    def _handle(self, info: Any, lifeline: Lifeline | None = None) -> Handle[Any]:
-        return Handle("here", self.client.boot.ensemble, info, lifeline)
+    def _handle(self, info: Any, counted_ref: CountedReference | None = None) -> Handle[Any]:
+        return Handle("here", self.client.boot.ensemble, info, counted_ref)
 
     def expire(self) -> None:
         """Expire the client's session."""

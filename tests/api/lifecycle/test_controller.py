@@ -1,4 +1,4 @@
-"""The liaison's steps on a real archive, also if they are interrupted. ``test_standing`` searches their order."""
+"""The controller's steps on a real archive, also if they are interrupted. ``test_standing`` searches their order."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from msgspec.structs import replace
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.archive.ownership import Place, Reason, Standing, Wish
+from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, OwnershipState, Reason
 from concoord_ray.cluster import records
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.handover import claiming, controller, observer
-from concoord_ray.handover.controller import Liaison
+from concoord_ray.handover.controller import Controller
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import run_info
@@ -31,7 +31,7 @@ OTHER_OWNER = RunInfo("other", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_
 
 
 class Death(BaseException):
-    """The liaison's process ends here."""
+    """The controller's process ends here."""
 
 
 def die() -> None:
@@ -50,16 +50,16 @@ def written_by(config: Config, owner: RunInfo) -> Chain:
     return chain
 
 
-def guest_with(config: Config, wish: Wish = Wish.STAND_BY) -> Plan:
+def guest_with(config: Config, desired: DesiredState = DesiredState.STAND_BY) -> Plan:
     plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1, is_first=False)
-    place = Place(plan.first_run_id, wish, Standing.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
-    assert records.propose(Run(plan).at(place), records.find_record(plan.name))
+    record = OwnershipRecord(plan.first_run_id, desired, OwnershipState.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
+    assert records.propose(Run(plan).at(record), records.find_record(plan.name))
     return plan
 
 
 def work(plan: Plan) -> Run | None:
-    """Let a new liaison take a few steps."""
-    it = Liaison(plan)
+    """Let a new controller take a few steps."""
+    it = Controller(plan)
     for _ in range(4):
         if (run := records.find_current(plan)) is not None:
             it.step(run, math.inf)
@@ -67,7 +67,7 @@ def work(plan: Plan) -> Run | None:
 
 
 @pytest.mark.parametrize("point", ["leave", "start", "seeded", "claimed"])
-def test_a_liaison_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_its_restart(
+def test_a_controller_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_its_restart(
     cluster: Cluster, config: Config, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     chain, guest, claim = written_by(config, OTHER_OWNER), guest_with(config), Chain.claim
@@ -88,8 +88,8 @@ def test_a_liaison_that_dies_while_it_replaces_a_vanished_owner_goes_on_after_it
     assert run.plan.generation > GENERATION
 
 
-def test_a_liaison_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cluster, config: Config) -> None:
-    guest = guest_with(config, Wish.LEAVE)
+def test_a_controller_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cluster, config: Config) -> None:
+    guest = guest_with(config, DesiredState.LEAVE)
     cluster.at("leave", die)
     with pytest.raises(Death):
         work(guest)
@@ -139,7 +139,7 @@ def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
     config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written_by(config, OTHER_OWNER)
-    arguments: Any = "default", replace(config, storage="/disks"), {}, Wish.STAND_BY, math.inf
+    arguments: Any = "default", replace(config, storage="/disks"), {}, DesiredState.STAND_BY, math.inf
     monkeypatch.setattr(observer, "find_data", lambda *_: None)
     monkeypatch.setattr(controller, "find_replaced", lambda *_: (GENERATION, ("archived",)))
     run = controller.first_run(*arguments)
