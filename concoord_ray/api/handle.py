@@ -712,7 +712,7 @@ def _name_of_lineage(ensemble: str) -> str:
 
 
 def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
-    """Connect to the ensemble, unless it was shut down, and report that this process uses the ``counted_ref``'s object."""
+    """Connect to the ensemble, unless it was shut down, and report that this process uses the object."""
     attachment = find_attachment(name, ensemble)
     if attachment is not None and attachment.plan.ensemble == ensemble:
         counted_ref.hold(attachment.client, at_once=True)

@@ -333,7 +333,7 @@ def owner_to_join(record: OwnershipRecord, step: Step, seen: Facts) -> str:
 
 
 def requested(record: OwnershipRecord, waits_for: str, desired: DesiredState | None) -> DesiredState:
-    """Return the cluster's desired state after a user's request. None is an ``init`` that does not mention ``takeover``."""
+    """Return the desired state after a user's request. None is an ``init`` that does not mention ``takeover``."""
     if desired is DesiredState.LEAVE:
         return desired
     if record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for):  # It has only stayed for its holders.
@@ -352,7 +352,7 @@ def requested(record: OwnershipRecord, waits_for: str, desired: DesiredState | N
 
 
 def withdrawn(record: OwnershipRecord, desired: DesiredState | None, earlier: DesiredState) -> DesiredState:
-    """Return the cluster's desired state after a request has failed. ``earlier`` is the desired state before that request.
+    """Return the desired state after a request has failed. ``earlier`` is the one before that request.
 
     A ``take_over`` must not take effect at some later time. A shutdown can be taken back until the release begins.
     """

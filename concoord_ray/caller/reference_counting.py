@@ -38,7 +38,7 @@ _tokens_out: set[HandleRef] = set()
 
 
 class CountedReference:
-    """Keeps an unnamed object alive. The object's handle, the handle's methods and calls in flight share one counted reference.
+    """Keeps an unnamed object alive. The object's handle, the handle's methods and calls in flight share one.
 
     A process that has used a handle keeps the object until its last handle is gone; the log records who keeps what
     (``store.sessions``). The creator keeps its object from the beginning, at no extra cost.
@@ -108,7 +108,7 @@ class CountedReference:
                 self._received_token = None
 
     def passed_on(self, attachment: Callable[[], Attachment]) -> CountedReference | None:
-        """Return the counted reference to put into a pickle of the handle, or None if the object is kept until it is deleted.
+        """Return the reference to put into a pickle of the handle, or None if the object is kept until it is deleted.
 
         Waits until the ensemble has recorded that the handle is being passed on. Raises QuorumLost if there is no
         leader: then the handle cannot be passed on.

@@ -143,7 +143,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def controller_name(self) -> str:
-        """The name of the controller's actor in Ray. Only runs with an archive have one, which outlives each of them."""
+        """The name of the archive's controller in Ray. That actor outlives each run of its cluster."""
         return f"{self.name}:{self.first_run_id}:controller"
 
     @property

@@ -1,4 +1,4 @@
-"""The SQLite table in which an acceptor with ``storage=`` keeps its rows. ``disk.acceptor_storage`` says what the rows mean."""
+"""The SQLite table in which an acceptor with ``storage=`` keeps its rows. ``acceptor_storage`` explains them."""
 
 from __future__ import annotations
 

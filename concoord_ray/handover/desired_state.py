@@ -26,7 +26,7 @@ _NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what
 
 
 def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], DesiredState]) -> DesiredState:
-    """Give the cluster the desired state ``change(record, waits_for)``, unless its run is ending. Return the earlier desired state."""
+    """Set the desired state to ``change(record, waits_for)``, unless the run is ending. Return the earlier one."""
     while (
         (run := records.find_current(plan)) is not None and run.ownership is not None and run.phase is not Phase.ENDING
     ):
@@ -88,25 +88,22 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
         elif not is_woken:
             controller.wake_controller(run.plan)
             is_woken = True
-        elif ownership.is_fulfilled(run.ownership, run.waits_for, desired) and _serves(
-            run, until_s, must_write=is_ours
-        ):
-            return run.plan
+        elif ownership.is_fulfilled(run.ownership, run.waits_for, desired):
+            if not run.is_owner or _serves(run.plan, until_s, must_write=is_ours):
+                return run.plan
         if time.monotonic() > until_s:
             raise _unsettled(run, must_own=desired is DesiredState.OWN)
         time.sleep(_LOOK_AGAIN_S)
     return None
 
 
-def _serves(run: Run, until_s: float, *, must_write: bool) -> bool:
+def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
     """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first link."""
-    if not run.is_owner:
-        return True
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
-            archiving.await_writer(run.plan, until_s, outcome)
-    return (report := archiving.find_report(run.plan)) is None or not report.is_ending
+            archiving.await_writer(plan, until_s, outcome)
+    return (report := archiving.find_report(plan)) is None or not report.is_ending
 
 
 def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:

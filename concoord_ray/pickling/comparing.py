@@ -1,4 +1,4 @@
-"""Tell whether values in different processes are equal: states and results of replicas, and arguments of idempotent calls.
+"""Tell whether values in different processes are equal: replicas' states and results, and idempotent calls' arguments.
 
 Both kinds of digest read an object by one rule, ``_ContentWalk.contents``. An object consists of all that its pickle
 would carry, with two exceptions. A cached property is no part of it. And an array, a table or a tensor consists of its

@@ -15,8 +15,8 @@ import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError
 
-#: The layout is that of format 1. Release 0.1.0 must refuse these segments, since it knows only the rules of 0.1.0.
-SEGMENT_FORMAT = 2
+#: The layout is that of format 1. Earlier releases must refuse these segments, since they know only earlier rules.
+SEGMENT_FORMAT = 3
 _MAGIC = b"CCLG"
 #: Magic, format, and length of the body in bytes.
 _PREFIX = struct.Struct(">4sHQ")

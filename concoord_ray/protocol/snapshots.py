@@ -29,8 +29,8 @@ class SnapshotFailed(ConcoordError):
         self.path = path
 
 
-#: Format 2 only adds fields to format 1. It has its own number because release 0.1.0 would silently drop them.
-STATE_FORMAT = 2
+#: Formats 2 and 3 only add fields. Each has its own number because an earlier release would silently drop them.
+STATE_FORMAT = 3
 _MAGIC = b"CCST"
 #: Versions before the first release wrote this magic, and numbered their formats separately.
 _DEVELOPMENT_MAGIC = b"CCRS"

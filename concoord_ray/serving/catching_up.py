@@ -57,7 +57,7 @@ class Lag:
     @property
     def skip_above(self) -> int | None:
         """The slot that a snapshot must be beyond for this follower to skip to it; None if it wants no snapshot."""
-        if self._skip_above is None or self._replica.election.standing is not Candidacy.FOLLOWER:
+        if self._skip_above is None or self._replica.election.candidacy is not Candidacy.FOLLOWER:
             return None
         return max(self._skip_above, self._replica.truncation.applied_slot)
 

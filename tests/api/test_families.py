@@ -233,7 +233,7 @@ def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any, concoor
         def _is_as_new(self, new: Any) -> bool:
             return super()._is_as_new(new)
 
-    assert Labelled.options(name="labelled").keyed()["a"].acquire()  # type: ignore[attr-defined]
+    assert Labelled.options(name="labelled").keyed()["a"].acquire()
     assert accounts["a"].whose(accounts[2], accounts["c"]) == ["a", 2, "c"]
     named: Any = Named.options(name="named").keyed(accounts["a"])  # type: ignore[attr-defined]
     assert named[7].keys() == [7]

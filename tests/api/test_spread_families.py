@@ -104,7 +104,8 @@ def test_an_operation_on_all_parts_says_how_far_it_got_and_a_repeat_completes_it
         lambda: family.configure(3),
         lambda: concoord.upgrade(family, Doubling, migrate),
         *[lambda: concoord.upgrade("all", Doubling, migrate, force=True, ensemble="c")] * 2,
-    ):
+    )
+    for operation in operations:
         with down("b"), pytest.raises(concoord.QuorumLost, match=r"ensembles \['a'(, 'c')?\], but not \['b'"):
             operation()
         operation()

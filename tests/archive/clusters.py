@@ -380,7 +380,7 @@ def check_is_settled(world: World) -> None:
 
 
 def search(desired_states: tuple[DesiredState, ...], budget: int) -> int:
-    """Visit every state of clusters that start at once with these desired states. Return their number, or raise Breach."""
+    """Visit every state of clusters that start at once with these requests. Return their number, or raise Breach."""
     clusters = (
         Cluster(OwnershipRecord("abc"[index], desired), 3.0 - index, desired)
         for index, desired in enumerate(desired_states)

@@ -164,6 +164,9 @@ def _cpu_by_role_s(statuses: list[concoord.EnsembleStatus]) -> dict[str, float]:
 
 
 def costs() -> None:
+    counters: Any
+    locks: Any
+
     async def lock(number: int) -> None:
         await locks[number].acquire.aio()
         await locks[number].release.aio()

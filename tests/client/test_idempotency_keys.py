@@ -222,7 +222,8 @@ def test_a_key_that_an_earlier_release_has_stored_still_knows_its_call(value: An
 def test_another_process_computes_the_same_fingerprint() -> None:
     value = {"tags": set("abcdefgh"), "pairs": frozenset((each, 1) for each in "abcdefgh")}
     program = (
-        "from concoord_ray.client.idempotency_keys import call_key; from concoord_ray.protocol.commands import ObjectInfo;"
+        "from concoord_ray.client.idempotency_keys import call_key;"
+        "from concoord_ray.protocol.commands import ObjectInfo;"
         f"print(call_key('a key', ObjectInfo(1, None, 'Map', {{}}), 'set', ('k', {value!r}), {{}}).fingerprint.hex())"
     )
     assert (

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.cluster import members as status
+from concoord_ray.api import health as status
 from concoord_ray.cluster import monitoring, records
 from concoord_ray.cluster.placement import Layout, observed_in
 from concoord_ray.cluster.records import Plan, Run, Starved

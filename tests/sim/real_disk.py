@@ -1,4 +1,4 @@
-"""The disk of a simulated acceptor on real files: the production ``disk.acceptor_storage``, with simulated time and damage.
+"""The disk of a simulated acceptor on real files: the production storage, with simulated time and damage.
 
 The storage is opened as the acceptor's role opens it. It is appended to as ``GroupCommit`` does, but by events instead
 of by a thread: the append itself is done when its simulated sync ends, or, if its process dies before that, at that
