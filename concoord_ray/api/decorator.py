@@ -112,10 +112,8 @@ class ReplicatedClass(Generic[P, H_co]):
                 f'lifetime={lifetime!r}: write lifetime="detached", or remove it. An object with a name exists until '
                 f"concoord.delete(handle)."
             )
-        ttl = options.get("idle_ttl")
-        if ttl is not None and (
-            isinstance(ttl, bool) or not isinstance(ttl, Real) or not 0 < cast("float", ttl) <= 1e9
-        ):
+        ttl: Any = options.get("idle_ttl")
+        if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, Real) or ttl <= 0 or not ttl <= 1e9):
             raise ConfigurationError(f"idle_ttl={ttl!r}: give a positive number of seconds, at most 1e9.")
         self._idle_ttl_s = None if ttl is None else float(ttl)
 

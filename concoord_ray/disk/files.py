@@ -52,8 +52,8 @@ _LOOK_AGAIN_S = 0.1
 #: The first bytes of snapshot files and watermarks. Development versions wrote a different magic, so their format
 #: numbers cannot be mistaken for those of releases.
 MAGIC = b"CONCOORD"
-#: The layout is that of format 1. Release 0.1.0 must refuse these files: it would execute an acceptor's log by the
-#: rules of the rules of 0.1.0.
+#: The layout is that of format 1. Earlier releases must refuse these files: they would execute an acceptor's log
+#: by their own rules.
 FILE_FORMAT = 3
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
 #: this preamble and the header, and then the header.

@@ -89,7 +89,8 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
             controller.wake_controller(run.plan)
             is_woken = True
         elif ownership.is_fulfilled(run.ownership, run.waits_for, desired):
-            if not run.is_owner or _serves(run.plan, until_s, must_write=is_ours):
+            is_ending = run.is_owner and not _serves(run.plan, until_s, must_write=is_ours)
+            if not is_ending:
                 return run.plan
         if time.monotonic() > until_s:
             raise _unsettled(run, must_own=desired is DesiredState.OWN)

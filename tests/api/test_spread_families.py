@@ -98,7 +98,7 @@ def test_an_operation_on_all_parts_says_how_far_it_got_and_a_repeat_completes_it
     family = counters()
     for key in (0, 7, 5):
         family[key].increment()
-    for operation in (
+    operations: Any = (
         lambda: list(family.keys()),
         lambda: concoord.resume(family),
         lambda: family.configure(3),
