@@ -1,8 +1,8 @@
 """An ensemble on a Ray cluster: its record in the GCS, its actors, and the nodes that they run on.
 
 ``records`` stores what should exist, ``placement`` decides the next change, ``actors`` carries it out in Ray, and
-``reconciler`` repeats these three. ``members`` starts, resizes and stops an ensemble for a user, and
-``caller.attachment`` connects a caller's process to one.
+``reconciler`` repeats these three. ``members`` starts and stops an ensemble, and ``archiving`` asks it about its
+archive.
 
 **A start** goes like this:
 

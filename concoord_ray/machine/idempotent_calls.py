@@ -186,7 +186,7 @@ def _still_held(method: str, key: CallKey) -> Answer:
 
 
 def _not_with_key(method: str, what: str, decorator: str) -> Answer:
-    """Return the error for a idempotent call whose method waited or acquired a grant, but lacks ``decorator``."""
+    """Return the error for an idempotent call whose method waited or acquired a grant, but lacks ``decorator``."""
     text = (
         f"{method} {what}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
         f"with @concoord.{decorator}, and call it without a key."

@@ -248,7 +248,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         max_retry_delay: float = _MAX_RETRY_DELAY_S,
     ) -> None:
         self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
-        #: The last id of the rules of 0.1.0.
+        #: The last id under the rules of 0.1.0.
         self._last_id = 0
         self._acknowledged = 0
         self._ready = _ReadyItems()
@@ -722,7 +722,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             return result
         if timeout_s == 0:
             raise Full
-        # A note of the rules of 0.1.0 is the same whether it was replayed or read from a snapshot.
+        # A note of release 0.1.0 is the same whether it was replayed or read from a snapshot.
         note = offer[:2] if current().effects.rules_version == RULES_0_1 else offer
         return self._putters.park(self, timeout_s=timeout_s, note=note)
 
@@ -734,7 +734,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         priority: int = 0,
         is_many: bool | None = None,
     ) -> int | list[int] | None:
-        """Add items, and return the result of their call. ``is_many`` is None if that call is of the rules of 0.1.0."""
+        """Add items, and return the result of their call. ``is_many`` is None if release 0.1.0 has logged it."""
         effects = current().effects
         effects.changing()
         if effects.rules_version == RULES_0_1:

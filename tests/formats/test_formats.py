@@ -176,7 +176,7 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
 def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would execute the new votes by the rules of the rules of 0.1.0."""
+    """It would execute the new votes by its own rules."""
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
         assert storage.manifest is not None
