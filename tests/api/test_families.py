@@ -300,3 +300,44 @@ def test_configure_reaches_new_objects_and_leaves_own_settings(concoord_local: L
     creator.keyed(3, burst=4)
     with pytest.warns(concoord.ArgumentsIgnored, match="rate=3; rate=1 is ignored"):
         creator.keyed(rate=1)
+
+
+@pytest.mark.parametrize("read_at_s", range(1, 80, 7))
+def test_a_key_lives_for_its_ttl_after_a_read_at_any_moment_also_after_configure(
+    concoord_local: LocalEnsemble, read_at_s: int
+) -> None:
+    def wait(seconds: int) -> None:
+        for _ in range(seconds):
+            concoord_local.advance(1)
+
+    counters = concoord.Counter.options(name="counters", idle_ttl=80).keyed()
+    counters.configure(5)
+    concoord.Counter.options(name="counters", idle_ttl=80).keyed(5)  # A warning would be an error.
+    counters["a"].increment()
+    wait(read_at_s)
+    assert counters["a"].getvalue() == 6
+    wait(79)
+    assert "a" in counters
+    wait(30)
+    assert "a" not in counters
+
+
+@pytest.mark.parametrize(
+    ("cls", "use"),
+    [(concoord.Queue, lambda it: it.shutdown()), (concoord.Map, lambda it: it.version(reader="a watch"))],
+)
+def test_an_empty_container_stays_if_a_new_one_would_behave_differently(
+    concoord_local: LocalEnsemble, cls: Any, use: Any
+) -> None:
+    family = cls.options(name="all").keyed()
+    use(family["a"])
+    concoord_local.advance(2)
+    assert "a" in family
+
+
+def test_a_resized_semaphore_keeps_its_size_even_if_that_is_its_familys_old_one() -> None:
+    family = concoord.Semaphore.options(name="all").keyed(2)
+    family["a"].resize(3)
+    family.configure(7)
+    family["a"].resize(2)
+    assert (family["a"].value(), family["b"].value()) == (2, 7)
