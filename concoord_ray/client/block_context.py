@@ -80,7 +80,10 @@ def current_block(client: object, info: ObjectInfo, caller: str, *, is_acquire: 
 
 def _innermost(client: object, info: ObjectInfo, caller: str) -> BlockContext | None:
     key = _key(client, info)
-    return next((each for each in reversed(_blocks.get()) if key in each.objects and not each.is_left_by(caller)), None)
+    for block in reversed(_blocks.get()):
+        if key in block.objects and not block.is_left_by(caller):
+            return block
+    return None
 
 
 def _key(client: object, info: ObjectInfo) -> object:
