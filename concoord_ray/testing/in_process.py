@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from weakref import WeakSet
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.api import module_handles
@@ -27,7 +28,7 @@ from concoord_ray.cluster.settings import config_of
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import REFUSED
+from concoord_ray.protocol.commands import REFUSED, Call, encode_message
 from concoord_ray.roles.directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
@@ -111,7 +112,9 @@ class _SteppingClient(Client):
         for reply in [self.replica.read(entry)] if call.readonly else self.replica.decide(entry):
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
-                self.clock.note_answer((bytes(entry.command), bytes(reply.payload)))
+                # Each attempt to acquire is a new block, yet the same question.
+                asked = replace(call.command, block=None) if type(call.command) is Call else call.command
+                self.clock.note_answer((encode_message(asked), bytes(reply.payload)))
 
 
 class _LocalAttachment(Attachment):
