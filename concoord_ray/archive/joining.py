@@ -104,7 +104,7 @@ class JoinRequest:
             return None
 
 
-class RequestHandler:
+class JoinHandler:
     """The owner's side: reads the requests to its run."""
 
     def __init__(self, bucket: Bucket, run_id: str, secret: bytes) -> None:

@@ -418,19 +418,19 @@ class Controller:
 
     def _serve_guests(self, run: Run) -> None:
         """As the owner, answer requests for the secret, and find those for a hand-over."""
-        from concoord_ray.archive.joining import RequestHandler  # noqa: PLC0415
+        from concoord_ray.archive.joining import JoinHandler  # noqa: PLC0415
 
         plan, observer = run.plan, self._observer
         if not run.is_owner or time.monotonic() < self._serve_at_s:
             return
-        if observer.request_handler is None or self._served != plan.run_id:
-            observer.request_handler, self._served = (
-                RequestHandler(observer.chain.bucket, plan.run_id, plan.secret),
+        if observer.join_handler is None or self._served != plan.run_id:
+            observer.join_handler, self._served = (
+                JoinHandler(observer.chain.bucket, plan.run_id, plan.secret),
                 plan.run_id,
             )
         self._serve_at_s = time.monotonic() + _RESTING_S
         with contextlib.suppress(ArchiveUnavailable):  # The leader reports that. A fenced run must still be removed.
-            if observer.request_handler.answer():
+            if observer.join_handler.answer():
                 logger.warning("%r has handed its secret to a cluster that can write to its archive", plan.name)
 
     def _announce(self, owner: str) -> None:

@@ -30,7 +30,7 @@ from concoord_ray.roles.directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.joining import RequestHandler
+    from concoord_ray.archive.joining import JoinHandler
     from concoord_ray.cluster.directory_watch import DirectoryWatch
 
 #: How many objects, and holders of each, are looked at; and how many holders a message names.
@@ -77,7 +77,7 @@ class Observer:
         self.config = config
         self.chain = Chain(config.archive, name)
         #: The reader of the requests to this cluster's run, while that owns the archive.
-        self.request_handler: RequestHandler | None = None
+        self.join_handler: JoinHandler | None = None
         #: That run's directory, which saves asking its replicas while all is well.
         self.watch: DirectoryWatch | None = None
         self.drained_since_s: float | None = None
@@ -196,7 +196,7 @@ class Observation(Facts):
     @cached_property
     @override
     def asked_by(self) -> Successor | None:
-        asking = None if self._observer.request_handler is None else self._observer.request_handler.asked_by
+        asking = None if self._observer.join_handler is None else self._observer.join_handler.asked_by
         is_gone = asking and asking.members and not claiming.members_answer(asking.members, self._plan.ensemble)
         return None if is_gone else asking
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.joining import JoinRequest, RequestHandler
+from concoord_ray.archive.joining import JoinHandler, JoinRequest
 
 SECRET = b"the secret of the first run....."
 
 
 def test_only_the_guest_that_has_asked_can_read_the_answer(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path.as_uri())
-    owner, guest, reader = RequestHandler(bucket, "run", SECRET), JoinRequest(bucket, "run"), JoinRequest(bucket, "run")
+    owner, guest, reader = JoinHandler(bucket, "run", SECRET), JoinRequest(bucket, "run"), JoinRequest(bucket, "run")
     assert not owner.answer()
     guest.ask()
     assert guest.secret() is None
@@ -24,7 +24,7 @@ def test_only_the_guest_that_has_asked_can_read_the_answer(tmp_path: Path) -> No
 
 def test_a_guest_whose_request_was_replaced_asks_again(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path.as_uri())
-    owner, first, second = RequestHandler(bucket, "run", SECRET), JoinRequest(bucket, "run"), JoinRequest(bucket, "run")
+    owner, first, second = JoinHandler(bucket, "run", SECRET), JoinRequest(bucket, "run"), JoinRequest(bucket, "run")
     first.ask()
     second.ask()
     owner.answer()
@@ -36,7 +36,7 @@ def test_a_guest_whose_request_was_replaced_asks_again(tmp_path: Path) -> None:
 
 def test_a_later_run_does_not_answer_an_old_or_damaged_request(tmp_path: Path) -> None:
     bucket = Bucket(tmp_path.as_uri())
-    owner, guest = RequestHandler(bucket, "later", SECRET), JoinRequest(bucket, "earlier")
+    owner, guest = JoinHandler(bucket, "later", SECRET), JoinRequest(bucket, "earlier")
     guest.ask()
     assert not owner.answer()
     bucket.put("guests/request", [b"damaged"])

@@ -59,12 +59,7 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
         ("_as_client", "Secret.KEPT", "Secret.NEW", "S7"),
         ("_is_reserved", "not seen.is_silent", "True", "S8"),
         ("as_owner", "(DesiredState.OWN, DesiredState.RECOVER)", "(DesiredState.RECOVER,)", "S8"),
-        (
-            "requested",
-            "(record.desired, desired) == (DesiredState.CALL, DesiredState.STAND_BY) else record.desired",
-            "desired state is None else desired state",
-            "S10",
-        ),
+        ("requested", "record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for)", "True", "S10"),
         ("withdrawn", "record.desired is desired is DesiredState.OWN", "False", "S10"),
         ("is_fulfilled", "waits_for == Reason.SETTLED", "bool(waits_for)", "S11"),
         ("holds_up_drain", "record.has_members", "not record.is_outside", "S12"),

@@ -486,7 +486,7 @@ from tests.machine.log import Log
 
 class Sandboxed(Log):
     def decide(self, *entries):
-        batch = Batch(1, 1, entries, rules version=RULES_VERSION, entropy=bytes(32))
+        batch = Batch(1, 1, entries, rules_version=RULES_VERSION, entropy=bytes(32))
         for machine in self.machines:
             machine.apply_batch(machine.next_slot, batch)
         first, second = (machine.take_applied().replies for machine in self.machines)

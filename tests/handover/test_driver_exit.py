@@ -134,11 +134,11 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
         listing.return_value = [Mock()]
     getattr(parts, step).side_effect = RuntimeError("a fault")
     of_ray = "actors", "has_started_gcs", "is_worker", "ray", "records", "worker_id"
-    for name in (*STEPS, *of_ray, "attachments", "ownership"):
+    for name in (*STEPS, *of_ray, "archiving", "attachments"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
     driver_exit.leave()
-    assert (parts.stop.called, parts.ownership.release.called, "a fault" in caplog.text) == (True, True, True)
+    assert (parts.stop.called, parts.archiving.release.called, "a fault" in caplog.text) == (True, True, True)
 
 
 def test_a_pool_works_while_the_interpreter_exits() -> None:

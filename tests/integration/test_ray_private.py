@@ -34,7 +34,7 @@ import operator
 import ray
 
 from concoord_ray import ray_private
-from concoord_ray.ray_private import cluster, trial, worker
+from concoord_ray.ray_private import cluster, self_test, worker
 
 
 class Changed:

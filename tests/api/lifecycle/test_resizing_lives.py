@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import Ensemble
-from concoord_ray.cluster import members, records
+from concoord_ray.cluster import records
 from concoord_ray.cluster.placement import PendingResize
 from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
@@ -37,7 +38,7 @@ def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Plan]
 
     def attach(plan: Plan) -> None:
         attachment = SimpleNamespace(plan=plan, client=SimpleNamespace(call=lambda *_, **__: None))
-        monkeypatch.setattr(members, "attachment_to", lambda *_: attachment)
+        monkeypatch.setattr(resizing, "attachment_to", lambda *_: attachment)
 
     return attach
 
