@@ -352,7 +352,10 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
     found = find_attachment(name, ensemble, clients_id)
     if found is None:
         if not ray.is_initialized():
-            raise ConfigurationError("Ray is not initialized here: call ray.init('auto') to join the running cluster.")
+            raise ConfigurationError(
+                "Ray is not initialized here: call ray.init() or concoord.init() first. To join a cluster that another "
+                "program has started, call ray.init('auto')."
+            )
         if records.find_record(name).is_ending:
             if (known := _attachments.get(name)) is not None and known.client.tracker.is_recovered:
                 raise known.client.tracker.closed_error(may_have_run=False)

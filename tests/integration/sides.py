@@ -24,7 +24,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api import resizing
-from concoord_ray.cluster import actors, members, records
+from concoord_ray.cluster import actors, records
 from tests.integration.waiting import until
 
 T = TypeVar("T")
@@ -253,9 +253,9 @@ def is_held(name: str) -> bool:
 def drain(timeout_s: float) -> str:
     """Drain the cluster's only node, and return what that has logged."""
     handler = logging.StreamHandler(text := io.StringIO())
-    members.logger.addHandler(handler)
+    resizing.logger.addHandler(handler)
     resizing.drain(resizing.find_node(None), timeout_s)
-    members.logger.removeHandler(handler)
+    resizing.logger.removeHandler(handler)
     return text.getvalue()
 
 

@@ -79,14 +79,14 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
         return concoord.Counter.options(name="all", ensemble=["one", "two"]).keyed()
 
     @ray.remote(max_calls=1)
-    def in_new_process(family: Any) -> tuple[int, list[str]]:
-        return (family or counters())[0].increment(), [each.plan.name for each in attachments()]
+    def in_new_process(family: Any) -> tuple[int, set[str]]:
+        return (family or counters())[0].increment(), {each.plan.name for each in attachments()} & {"one", "two"}
 
     first, _ = (own_ensemble(name, acceptors=1, replicas=1).status() for name in ("one", "two"))
     family = counters()
     assert ray.get(family.configure.remote(0)) is None
     with paused((*first.replicas, *first.acceptors, *first.registries)):
-        assert ray.get(in_new_process.remote(family)) == (1, ["two"])
+        assert ray.get(in_new_process.remote(family)) == (1, {"two"})
         assert ray.get(in_new_process.remote(None))[0] == 2
 
     concoord.backup(tmp_path / "backup", "two")

@@ -67,7 +67,8 @@ def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last
     concoord.Counter.options(name="the last call", ensemble=name).remote()
     status = await_full_strength(name)
     directories = [data_directory(each) for each in status.acceptors]
-    until(lambda: all(b"the last call" in (each / JOURNAL_NAME).read_bytes() for each in directories))
+    # A leader may ask only a majority.
+    until(lambda: sum(b"the last call" in (each / JOURNAL_NAME).read_bytes() for each in directories) >= 2)
     for acceptor, directory in zip(status.acceptors, directories, strict=True):
         assert acceptor.pid is not None
         os.kill(acceptor.pid, signal.SIGSTOP)  # It would write its tail again.
