@@ -58,8 +58,8 @@ REFERENCE = {
     "status": (
         "Status and inspection",
         "These functions give a program what [the command line](../docs/running.md#check-the-ensemble) shows.",
-        """status ps inspect kill_session EnsembleStatus MemberStatus protocol.results.ExecutorLoad
-        protocol.results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse protocol.reports.ObjectReport
+        """status ps inspect kill_session EnsembleStatus MemberStatus protocol.executor_results.ExecutorLoad
+        protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse protocol.reports.ObjectReport
         protocol.reports.SessionUses protocol.reports.Inspection protocol.reports.Holder protocol.reports.Waiting
         protocol.reports.Deadlock protocol.reports.TimerFailure""",
     ),

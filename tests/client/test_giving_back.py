@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import gc
 import itertools
 import logging
@@ -79,7 +80,7 @@ def find_leaks(
     for step in itertools.count(1):
         interrupt = Interrupt(step)
         with contextlib.suppress(KeyboardInterrupt), interrupt:
-            use()
+            contextvars.Context().run(use)  # The blocks of earlier tests would add steps.
         ensemble.settle()
         if is_held(thing):
             later()
