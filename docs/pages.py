@@ -27,7 +27,7 @@ REFERENCE = {
     "classes": (
         "Your own classes",
         "[Objects](../docs/objects.md) shows how to write a replicated class.",
-        "replicated readonly when blocking takes gives_back Typed method now random call_later Timer upgrade resume",
+        "replicated readonly when blocking takes gives_back Typed method now key random call_later Timer upgrade resume",
     ),
     "locks": (
         "Locks and permits",
@@ -59,7 +59,8 @@ REFERENCE = {
         "Status and inspection",
         "These functions give a program what [the command line](../docs/running.md#check-the-ensemble) shows.",
         """status ps inspect kill_session EnsembleStatus MemberStatus protocol.executor_results.ExecutorLoad
-        protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse protocol.reports.ObjectReport
+        protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse
+        protocol.reports.ObjectReport
         protocol.reports.SessionUses protocol.reports.Inspection protocol.reports.Holder protocol.reports.Waiting
         protocol.reports.Deadlock protocol.reports.TimerFailure""",
     ),

@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from concoord_ray.caller.attachment import detach
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.ray_private import cluster as of_cluster
-from concoord_ray.ray_private import self_test, worker
+from concoord_ray.ray_private import self_test, shutdown, worker
 from concoord_ray.ray_private.worker import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
@@ -34,7 +34,7 @@ import operator
 import ray
 
 from concoord_ray import ray_private
-from concoord_ray.ray_private import cluster, self_test, worker
+from concoord_ray.ray_private import cluster, self_test, shutdown, worker
 
 
 class Changed:
@@ -66,7 +66,7 @@ def find(module, path):
 
 
 worker.ray = Public()
-worker.find = cluster.find = self_test.find = find
+worker.find = cluster.find = self_test.find = shutdown.find = find
 if how == "removed":
     worker._LOOP = None
 '''
@@ -136,6 +136,7 @@ def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> C
         (worker, "_LOOP"),
         (of_cluster, "find"),
         (self_test, "find"),
+        (shutdown, "find"),
     ):
         monkeypatch.setattr(module, name, getattr(module, name))
     return lambda: exec(CHANGE, {"how": request.param})
