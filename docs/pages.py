@@ -27,7 +27,8 @@ REFERENCE = {
     "classes": (
         "Your own classes",
         "[Objects](../docs/objects.md) shows how to write a replicated class.",
-        "replicated readonly when blocking takes gives_back Typed method now key random call_later Timer upgrade resume",
+        """replicated readonly when blocking takes gives_back Typed method now key random call_later Timer upgrade
+        resume""",
     ),
     "locks": (
         "Locks and permits",
