@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore
@@ -59,7 +60,7 @@ class ThreadingScripts(Scripts):
         return [
             (self._lock, 2),
             (self._task, 2),
-            (self._rlock, 4),
+            (self._watched_rlock, 4),
             (self._bounded, 3),
             (self._consume, 4),
             (self._produce, 3),
@@ -197,9 +198,20 @@ class ThreadingScripts(Scripts):
             take = Call(self._ids["buffer"], "take", name, values.encode_arguments((), {}))
             yield Ask(name, "buffer", "take", (), take, timeout_s=0.5)
 
+    def _watched_rlock(self, name: str) -> Script:
+        self._acquirers.add(name)
+        yield from self._rlock(name)
+        self._acquirers.discard(name)
+
     def _watch(self, name: str) -> Script:
-        """Await the loss of a lock that this process may hold."""
-        yield self._call(name, "news", "lost", of=self._rng.choice(("lock", "rlock")))
+        """Await the loss of a lock that another thread of this process may hold, by a call in that thread's name."""
+        holder, of = self._rng.choice(sorted(self._acquirers) or [name]), self._rng.choice(("lock", "rlock"))
+        yield Ask(name, "news", "lost", (), Call(self._ids[of], "lost", holder, values.encode_arguments((), {})))
+
+    @cached_property
+    def _acquirers(self) -> set[str]:
+        """The threads that are in a turn with the re-entrant lock."""
+        return set()
 
     def _is_in_session(self, process: str) -> bool:
         return self._record.acquisitions[process].session == self._client.session_id
