@@ -84,6 +84,8 @@ def test_a_lost_connection_is_dialed_again(new_loop: Loop) -> None:
     async def main() -> None:
         async with Pair() as pair:
             for lives in range(2, 5):
+                # The dialer's end opens first, since the listener has yet to check its proof.
+                await until(lambda: len(pair.server.connections) == len(pair.client.connections))
                 pair.server.connections[-1].close()
                 await until(lambda lives=lives: len(pair.client.connections) == lives)  # type: ignore[misc]
             assert len(pair.client.ended) == 3

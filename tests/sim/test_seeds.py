@@ -47,7 +47,8 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
     assert summary.seeds == seeds
     if SEED:  # A few fresh seeds may be untypical by chance. The fixed ones show that the runs prove something.
         return
-    assert summary.counts["commands"] > 50 * seeds, "clients make hardly any calls: the run proves nothing"
+    least = 25 if kind is Kind.IDLE else 50  # Those clients pause on purpose, so that keys expire.
+    assert summary.counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
     assert summary.counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
 
 
