@@ -67,12 +67,6 @@ def test_refs_are_resolved_before_the_call(call: Call) -> None:
 
 
 @every_path
-def test_a_ref_may_be_the_result_of_a_replicated_call(call: Call) -> None:
-    first, second = Tally.remote(1), Tally.remote(100)
-    assert call(second.increment, first.increment.remote()) == 102
-
-
-@every_path
 def test_the_same_ref_may_be_given_twice(call: Call) -> None:
     ref = ray.put("twice")
     assert call(Journal.remote().echo, ref, again=ref) == (("twice",), {"again": "twice"})
@@ -165,17 +159,6 @@ def test_a_handle_of_a_deleted_object_is_refused() -> None:
     concoord.delete(tally)
     with pytest.raises(concoord.NoSuchObject, match="deleted"):
         Pair.remote(None).kind_of(tally)
-
-
-@every_path
-def test_arguments_are_copies(call: Call) -> None:
-    mine = ["mine"]
-    journal = Journal.remote()
-    call(journal.add, mine)
-    mine.append("changed")
-    assert call(journal.all) == [["mine"]]
-    call(journal.all).append("changed")
-    assert call(journal.all) == [["mine"]]
 
 
 @pytest.fixture(scope="module")

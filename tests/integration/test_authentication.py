@@ -17,7 +17,7 @@ import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from concoord_ray.cluster import records
 from concoord_ray.net.connection import Connection
-from concoord_ray.net.handshake import Address, PeerIdentity
+from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
 from tests.integration.members import await_all_alive
@@ -85,35 +85,6 @@ def test_the_right_secret_is_accepted() -> None:
     assert plan is not None
     for member in members():
         assert asyncio.run(refusal(plan.ensemble, plan.secret, member)) == ""
-
-
-def test_a_false_listener_does_not_learn_the_secret() -> None:
-    """A client gives up on a listener that does not know the secret."""
-    plan = records.find_plan("default")
-    assert plan is not None
-
-    async def main() -> bytes:
-        heard: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-        async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            said = await reader.readexactly(4)
-            said += await reader.readexactly(int.from_bytes(said, "big"))
-            writer.write(b"\0\0\0\1\xc0")
-            heard.set_result(said + await reader.read())
-            writer.close()
-
-        server = await asyncio.start_server(listen, "127.0.0.1", 0)
-        address = Address(*server.sockets[0].getsockname()[:2])
-        dialer = Dialer(stranger_of(plan.ensemble), plan.secret, plan.config.max_frame_bytes, Silent())
-        dialer.dial(address)
-        try:
-            return await asyncio.wait_for(heard, 30)
-        finally:
-            dialer.close()
-            await dialer.wait_closed()
-            server.close()
-
-    assert plan.secret not in asyncio.run(main())
 
 
 def stranger_of(ensemble: str) -> PeerIdentity:

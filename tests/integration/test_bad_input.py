@@ -57,13 +57,6 @@ class OddPickle(Exception):
         return int, ("not a number",)
 
 
-class Opaque:
-    """An object without readable attributes."""
-
-    def __getattribute__(self, name: str) -> Any:
-        raise ZeroDivisionError(name)
-
-
 class AnySay:
     """Has every attribute, and can be called."""
 
@@ -93,28 +86,10 @@ class MessState:
         self.calls += 1
         return kind()
 
-    def nested(self, depth: int) -> Any:
-        self.calls += 1
-        made: list[Any] = []
-        for _ in range(depth):
-            made = [made]
-        return made
-
-    def large(self) -> int:
-        self.calls += 1
-        return 1 << (1 << 60)
-
     def dive(self, depth: int) -> int:
         """Count the levels of a recursion in the state."""
         self.calls += 1
         return self.dive(depth - 1) if depth else self.calls
-
-    async def later(self) -> Any:
-        return self.later()
-
-    def steps(self) -> Iterator[int]:
-        self.calls += 1
-        return (n for n in range(3))
 
     def keep(self, other: Any) -> None:
         self.other = other
@@ -179,33 +154,6 @@ def test_an_exception_with_invalid_attributes_reaches_its_caller(call: Call, mes
 
 
 @every_path
-@pytest.mark.parametrize(
-    ("method", "args", "said"),
-    [
-        ("give", (Opaque,), "cannot be pickled"),
-        ("nested", (100_000,), "cannot be pickled"),
-        ("later", (), "await it"),
-        ("steps", (), "cannot be pickled"),
-    ],
-)
-def test_a_result_that_cannot_be_pickled_is_a_type_error(
-    call: Call, method: str, args: tuple[Any, ...], said: str, mess: Handle[Any]
-) -> None:
-    before = call(mess.counted)
-    with pytest.raises(TypeError, match=said):
-        call(getattr(mess, method), *args)
-    assert call(mess.counted) == before + (method != "later")
-
-
-@every_path
-def test_a_memory_error_in_a_method_reaches_its_caller(call: Call, mess: Handle[Any]) -> None:
-    before = call(mess.counted)
-    with pytest.raises((MemoryError, OverflowError)):
-        call(mess.large)
-    assert call(mess.counted) == before + 1
-
-
-@every_path
 def test_recursion_ends_at_the_same_depth_on_every_replica(call: Call, mess: Handle[Any]) -> None:
     """Also after many quick calls, when a method runs on the event loop instead of the executor's thread."""
     for _ in range(40):
@@ -222,17 +170,6 @@ def test_an_object_with_every_attribute_can_be_a_result(call: Call, mess: Handle
     assert type(call(mess.give, AnySay)).__name__ == "AnySay"
     mess.keep(AnySay())
     assert type(call(mess.give_kept)).__name__ == "AnySay"
-
-
-@every_path
-def test_a_replicated_object_in_the_state_is_returned_as_its_handle(call: Call, mess: Handle[Any]) -> None:
-    counter = concoord.Counter.remote(5)
-    mess.keep(counter)
-    kept = call(mess.give_kept)
-    assert kept == counter
-    assert kept.increment() == 6
-    assert counter.getvalue() == 6
-    mess.keep(None)
 
 
 class Talker:

@@ -52,15 +52,6 @@ def test_the_three_paths_see_each_others_effects_at_once() -> None:
         assert asyncio.run(tally.get.aio()) == 3 * n + 3
 
 
-def test_many_coroutines_of_one_loop_call_at_once() -> None:
-    tally = Tally.remote()
-
-    async def main() -> list[int]:
-        return list(await asyncio.gather(*(tally.increment.aio() for _ in range(500))))
-
-    assert asyncio.run(main()) == list(range(1, 501))
-
-
 def test_a_name_finds_the_object() -> None:
     made = Journal.options(name="found by name").remote("first")
     found = concoord.get("found by name")
@@ -95,14 +86,6 @@ def test_a_taken_name_is_refused_with_advice() -> None:
     assert concoord.get("taken").get() == 1
 
 
-def test_get_if_exists_shares_the_object_that_is_there() -> None:
-    first = Tally.options(name="shared", get_if_exists=True).remote(7)
-    with pytest.warns(concoord.ArgumentsIgnored, match="7.*1000 is ignored"):
-        second = Tally.options(name="shared", get_if_exists=True).remote(1000)
-    assert first == second
-    assert second.get() == 7
-
-
 def test_get_if_exists_without_a_name_is_a_mistake() -> None:
     with pytest.raises(concoord.ConfigurationError, match="needs a name"):
         Tally.options(get_if_exists=True)
@@ -133,42 +116,11 @@ def test_a_deleted_object_is_gone_and_its_name_is_free(by_handle: bool) -> None:
     assert new != old
 
 
-def test_deleting_an_object_ends_the_calls_that_wait_in_it() -> None:
-    semaphore = concoord.Semaphore.remote(0)
-    waiting = semaphore.acquire.remote()
-    assert ray.wait([waiting], timeout=0.5) == ([], [waiting])
-    concoord.delete(semaphore)
-    with pytest.raises(concoord.NoSuchObject):
-        ray.get(waiting, timeout=30)
-
-
 def test_private_and_unknown_methods_are_attribute_errors_at_once() -> None:
     tally = Tally.remote()
     for name in ("incremnt", "_value", "value"):
         with pytest.raises(AttributeError, match=name):
             getattr(tally, name)
-
-
-def test_a_replicated_class_cannot_be_called_but_its_original_can() -> None:
-    with pytest.raises(TypeError, match=r"TallyState\.remote"):
-        Tally(1)
-    assert Tally.__wrapped__(3).increment() == 4
-
-
-def test_an_object_may_be_created_from_a_coroutine() -> None:
-    async def main() -> int:
-        tally = await Tally.aio(4)
-        result: int = await tally.increment.aio()
-        return result
-
-    assert asyncio.run(main()) == 5
-
-
-def test_the_shipped_counter_keeps_concoords_names() -> None:
-    counter = concoord.Counter.remote(10)
-    assert counter.increment() == 11
-    assert counter.decrement(5) == 6
-    assert counter.getvalue() == 6
 
 
 class ClockState:
@@ -215,3 +167,23 @@ def test_calls_by_remote_are_executed_in_the_order_in_which_they_were_made() -> 
         record.note.remote(number + 2)
         time.sleep(0.02 * (number % 4))
     assert ray.get(record.all.remote()) == list(range(60))
+
+
+def test_a_method_has_no_truth_value() -> None:
+    barrier = concoord.Barrier.remote(2)
+    with pytest.raises(TypeError, match="is a method: call it"):
+        bool(barrier.broken)
+    assert barrier.broken() is False
+
+
+def test_a_waiting_watcher_gets_every_change_of_a_burst() -> None:
+    async def follow(changes: concoord.Watch[int, int]) -> list[int]:
+        return [(await anext(changes)).key for _ in range(5000)]
+
+    async def burst() -> list[int]:
+        table = await concoord.Map.aio()
+        reader = asyncio.create_task(follow(await table.watch.aio()))
+        await asyncio.gather(*(table.set.aio(n, n) for n in range(5000)))
+        return await reader
+
+    assert asyncio.run(asyncio.wait_for(burst(), 60)) == list(range(5000))

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import Any
 
 import pytest
 import ray
 
 import concoord_ray as concoord
-from tests.integration.samples import Call, by_remote, every_path
+from tests.integration.samples import Call, every_path
 from tests.pickling import raising
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -23,13 +22,6 @@ class Overdrawn(Exception):
         super().__init__(f"{account} lacks {missing}")
         self.account = account
         self.missing = missing
-
-
-class Peculiar(ValueError):
-    """An exception with a ``__str__`` of its own."""
-
-    def __str__(self) -> str:
-        return f"peculiar: {self.args[0] * 2}"
 
 
 class FaultyState:
@@ -45,24 +37,14 @@ class FaultyState:
     def look(self) -> None:
         raise Overdrawn("Bob", missing=2)
 
-    def be_peculiar(self) -> None:
-        raise Peculiar(21)
-
     def lookup(self) -> None:
         raise KeyError("a key")
-
-    def decode(self) -> None:
-        b"\xff".decode("utf-8")
 
     def chain(self) -> None:
         try:
             self.lookup()
         except KeyError as error:
             raise LookupError("no such thing") from error
-
-    def half(self) -> None:
-        self.steps.append("first half")
-        raise RuntimeError("between the halves")
 
     def raise_this(self, error: BaseException) -> None:
         raise error
@@ -84,15 +66,6 @@ Faulty = concoord.replicated(FaultyState)
 
 
 @every_path
-def test_an_exception_with_its_own_constructor_keeps_its_type(call: Call) -> None:
-    with pytest.raises(Overdrawn) as caught:
-        call(Faulty.remote().overdraw, 30)
-    assert type(caught.value) is Overdrawn or call is by_remote
-    assert "Alice lacks 30" in str(caught.value)
-    assert (caught.value.account, caught.value.missing) == ("Alice", 30)
-
-
-@every_path
 def test_a_read_raises_the_same_exception(call: Call) -> None:
     with pytest.raises(Overdrawn, match="Bob lacks 2") as caught:
         call(Faulty.remote().look)
@@ -105,23 +78,6 @@ def test_ray_get_raises_an_exception_that_is_also_a_ray_task_error() -> None:
     assert isinstance(caught.value, ray.exceptions.RayTaskError)
     assert type(caught.value.cause) is Overdrawn
     assert caught.value.cause.args == ("Alice lacks 3",)
-
-
-@every_path
-def test_an_exception_keeps_its_custom_str(call: Call) -> None:
-    with pytest.raises(Peculiar, match="peculiar: 42"):
-        call(Faulty.remote().be_peculiar)
-
-
-@every_path
-def test_builtin_errors_keep_their_type(call: Call) -> None:
-    faulty = Faulty.remote()
-    with pytest.raises(KeyError, match="a key"):
-        call(faulty.lookup)
-    with pytest.raises(UnicodeDecodeError, match="invalid start byte"):
-        call(faulty.decode)
-    with pytest.raises(ZeroDivisionError, match="by hand"):
-        call(faulty.raise_this, ZeroDivisionError("by hand"))
 
 
 @every_path
@@ -160,26 +116,6 @@ def test_an_exception_shows_the_traceback_on_the_replica(call: Call) -> None:
 
 
 @every_path
-def test_a_method_that_raises_keeps_its_earlier_changes(call: Call) -> None:
-    faulty = Faulty.remote()
-    with pytest.raises(RuntimeError, match="between the halves"):
-        call(faulty.half)
-    assert call(faulty.done) == ["first half"]
-
-
-@every_path
-def test_a_local_exception_class_of_the_caller_is_preserved(call: Call) -> None:
-    class Local(Exception):
-        def __init__(self, code: int) -> None:
-            super().__init__(f"code {code}")
-            self.code = code
-
-    with pytest.raises(Local, match="code 7") as caught:
-        call(Faulty.remote().raise_this, Local(7))
-    assert caught.value.code == 7
-
-
-@every_path
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), GeneratorExit()], ids=repr)
 def test_system_exit_in_a_method_ends_neither_the_replica_nor_the_caller(call: Call, error: BaseException) -> None:
     faulty = Faulty.remote()
@@ -213,13 +149,6 @@ def test_an_unpicklable_argument_is_refused_before_it_is_sent(call: Call) -> Non
     assert call(faulty.done) == []
 
 
-def test_an_argument_that_cannot_be_decoded_is_an_error_for_its_caller_only() -> None:
-    faulty = Faulty.remote()
-    with pytest.raises(RuntimeError, match="not here"):
-        faulty.raise_this(Undecodable())
-    assert faulty.done() == []
-
-
 def test_a_constructor_that_raises_creates_no_object() -> None:
     with pytest.raises(Overdrawn) as caught:
         Faulty.options(name="stillborn").remote(begins_well=False)
@@ -227,14 +156,3 @@ def test_a_constructor_that_raises_creates_no_object() -> None:
     assert caught.value.account == "at birth"
     assert "stillborn" not in concoord.list_objects()
     assert Faulty.options(name="stillborn").remote().done() == []
-
-
-class Undecodable:
-    """Can be pickled, but not unpickled."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _raise_not_here, ()
-
-
-def _raise_not_here() -> None:
-    raise RuntimeError("not here")

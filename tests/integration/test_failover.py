@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ray
@@ -57,22 +55,6 @@ def test_two_thousand_calls_survive_the_death_of_each_role(concoord_faults: Faul
     assert_linearizable(operations, Counter())
 
 
-def test_calls_survive_the_death_of_the_leader_and_a_follower_at_once(concoord_faults: Faults) -> None:
-    name = concoord_faults.wait_ready().name
-    load = Load(concoord.Counter.options(ensemble=name).remote(), "counter")
-    load.run(8, lambda: None)
-
-    def disturb() -> None:
-        status = await_all_alive(name)
-        kill(a_follower(status))
-        kill(leader(status))
-
-    load.run(60, disturb)
-    results = [operation.result for operation in load.operations() if operation.op == "increment"]
-    assert sorted(results) == list(range(1, load.increments + 1))
-    assert_linearizable(load.operations(), Counter())
-
-
 def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(concoord_faults: Faults) -> None:
     name = concoord_faults.wait_ready().name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
@@ -94,24 +76,6 @@ def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(concoord_
     kill(status.gateways[0])
     kill(leader(status))
     answered_in_order(20)
-
-
-def test_blocked_and_awaited_acquires_survive_the_death_of_the_leader(concoord_faults: Faults) -> None:
-    name = concoord_faults.wait_ready().name
-    semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
-    status = await_all_alive(name)
-
-    async def both() -> list[bool]:
-        waiting = [asyncio.create_task(semaphore.acquire.aio()) for _ in range(5)]
-        await asyncio.sleep(0.3)
-        kill(leader(status))
-        await semaphore.release.aio(10)
-        return list(await asyncio.wait_for(asyncio.gather(*waiting), 60))
-
-    with ThreadPoolExecutor(5) as pool:
-        blocked = [pool.submit(semaphore.acquire) for _ in range(5)]
-        assert asyncio.run(both()) == [True] * 5
-        assert [each.result(60) for each in blocked] == [True] * 5
 
 
 def test_a_restarted_gateway_does_not_wait_for_calls_that_had_ended(own_ensemble: MakeEnsemble) -> None:

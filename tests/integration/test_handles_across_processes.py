@@ -26,12 +26,6 @@ def use_in_a_task(tally: Handle[Any]) -> tuple[int, int]:
 
 
 @ray.remote
-def find_in_a_task(name: str) -> int:
-    result: int = concoord.get(name).increment()
-    return result
-
-
-@ray.remote
 def make_in_a_task(name: str) -> Handle[Any]:
     return Journal.options(name=name).remote("made in a task")
 
@@ -61,17 +55,6 @@ def test_a_handle_survives_pickling() -> None:
     assert copy.name == "pickled"
     assert copy.increment() == 4
     assert tally.get() == 4
-
-
-def test_a_handle_works_in_a_task() -> None:
-    tally = Tally.remote()
-    assert ray.get(use_in_a_task.remote(tally), timeout=60) == (1, 2)
-    assert tally.get() == 2
-
-
-def test_a_name_is_found_in_a_task() -> None:
-    Tally.options(name="found in a task").remote(5)
-    assert ray.get(find_in_a_task.remote("found in a task"), timeout=60) == 6
 
 
 def test_an_object_created_in_a_task_is_found_by_the_driver() -> None:

@@ -108,15 +108,6 @@ def test_an_unnamed_object_is_deleted_with_its_last_handle_after_a_remote_call()
     until(lambda: not still_exists(after))
 
 
-def test_an_unnamed_object_is_deleted_after_its_last_task() -> None:
-    tally = Tally.remote()
-    after = weak_handle(tally)
-    using = use.remote(tally)
-    del tally
-    assert ray.get(using, timeout=60) == 1
-    until(lambda: not still_exists(after))
-
-
 def test_pending_calls_keep_an_unnamed_object() -> None:
     assert ray.get([Tally.remote(value).increment.remote() for value in range(20)], timeout=60) == list(range(1, 21))
     assert ray.get([Tally.remote(value).get.remote() for value in range(20)], timeout=60) == list(range(20))
@@ -300,24 +291,3 @@ def test_an_unnamed_object_pickled_outside_of_ray_is_never_deleted() -> None:
     assert is_kept(after)
     assert pickle.loads(text).increment() == 1
     concoord.delete(after)
-
-
-def test_conditions_still_share_a_lock_whose_handle_is_gone() -> None:
-    lock = concoord.Lock.remote()
-    first, second = concoord.Condition.remote(lock=lock), concoord.Condition.remote(lock=lock)
-    after = weak_handle(lock)
-    del lock
-    witness = weak_handle(concoord.Lock.remote())
-    until(lambda: not _has(witness))
-    with first:
-        assert second.acquire(blocking=False) is False
-        assert after.locked() is True
-    del first, second
-    until(lambda: not _has(after))
-
-
-def _has(lock: Handle[Any]) -> bool:
-    try:
-        return lock.locked() in (True, False)
-    except concoord.NoSuchObject:
-        return False

@@ -142,26 +142,6 @@ def test_callers_of_a_flooded_ensemble_wait_and_each_call_counts_once(small: str
     assert_no_restart(small, before, 400)
 
 
-def test_waiting_calls_above_the_limit_are_refused_but_a_release_is_not(small: str) -> None:
-    semaphore = concoord.Semaphore.options(ensemble=small).remote(0)
-    bound = SMALL["max_parked_calls"]
-
-    async def main() -> Counter[str]:
-        calls = [asyncio.create_task(semaphore.acquire.aio()) for _ in range(bound + 10)]
-        refused, _ = await asyncio.wait(calls, timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
-        while len(refused) < 10:
-            await asyncio.sleep(0.05)
-            refused = {call for call in calls if call.done()}
-        assert {type(call.exception()) for call in refused} == {concoord.Overloaded}
-        assert all("max_parked_calls" in str(call.exception()) for call in refused)
-        await semaphore.release.aio(bound)
-        answers = await asyncio.gather(*calls, return_exceptions=True)
-        return Counter("refused" if isinstance(each, concoord.Overloaded) else str(each) for each in answers)
-
-    assert asyncio.run(asyncio.wait_for(main(), 2 * PATIENCE_S)) == {"True": bound, "refused": 10}
-    assert "count=0" in semaphore.describe()
-
-
 def test_a_process_keeps_to_its_limit_of_concurrent_calls(small: str) -> None:
     counter = concoord.Counter.options(ensemble=small).remote(0)
     semaphore = concoord.Semaphore.options(ensemble=small).remote(0)

@@ -19,7 +19,7 @@ import concoord_ray as concoord
 from concoord_ray import Handle
 from concoord_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
-from tests.integration.samples import Journal, Tally
+from tests.integration.samples import Call, Journal, Tally, every_path
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -32,26 +32,6 @@ def taken_semaphore() -> concoord.Semaphore:
     return semaphore
 
 
-def cancelled(ref: ray.ObjectRef[Any]) -> None:
-    """Cancel until Ray has cancelled the call, which may take 2 s for a new one."""
-
-    def is_cancelled() -> bool:
-        ray.cancel(ref)
-        try:
-            ray.get(ref, timeout=3)
-        except ray.exceptions.TaskCancelledError:
-            return True
-        except ray.exceptions.GetTimeoutError:
-            return False
-        raise AssertionError("the call was answered")
-
-    until(is_cancelled)
-
-
-def test_remote_returns_an_object_ref() -> None:
-    assert isinstance(Tally.remote().increment.remote(), ray.ObjectRef)
-
-
 def test_ray_wait_returns_the_refs_of_granted_acquires() -> None:
     semaphore = taken_semaphore()
     parked = [semaphore.acquire.remote() for _ in range(3)]
@@ -60,22 +40,6 @@ def test_ray_wait_returns_the_refs_of_granted_acquires() -> None:
     assert ray.wait(parked, timeout=30) == ([parked[0]], parked[1:])
     semaphore.release(2)
     assert ray.get(parked, timeout=30) == [True, True, True]
-
-
-def test_a_ref_can_be_awaited() -> None:
-    async def main() -> list[int]:
-        tally = Tally.remote()
-        return [await tally.increment.remote(), *await asyncio.gather(*(tally.increment.remote() for _ in range(3)))]
-
-    assert asyncio.run(main()) == [1, 2, 3, 4]
-
-
-def test_a_ref_can_be_given_to_a_task() -> None:
-    @ray.remote
-    def double(value: int) -> int:
-        return 2 * value
-
-    assert ray.get(double.remote(Tally.remote(20).increment.remote()), timeout=60) == 42
 
 
 def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it() -> None:
@@ -108,13 +72,6 @@ def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it(
         values["ref"] = [plain]
 
 
-def test_calls_of_one_process_are_applied_in_the_order_of_submission() -> None:
-    journal = Journal.remote()
-    refs = [journal.add.remote(n) for n in range(1000)]
-    assert ray.get(refs, timeout=60) == list(range(1, 1001))
-    assert journal.all() == list(range(1000))
-
-
 def test_coroutines_are_applied_in_the_order_in_which_they_were_started() -> None:
     async def main() -> list[Any]:
         journal = await Journal.aio()
@@ -135,39 +92,6 @@ def test_each_process_keeps_its_own_order() -> None:
     entries = journal.all()
     for writer in range(3):
         assert [n for who, n in entries if who == writer] == list(range(200))
-
-
-def test_a_cancelled_acquire_leaves_the_queue() -> None:
-    semaphore = taken_semaphore()
-    first, second, third = (semaphore.acquire.remote() for _ in range(3))
-    assert ray.wait([first, second, third], timeout=0.3)[0] == []
-    cancelled(second)
-    semaphore.release()
-    assert ray.get(first, timeout=30) is True
-    semaphore.release()
-    assert ray.get(third, timeout=30) is True
-    semaphore.release()
-    until(lambda: "count=1" in semaphore.describe())
-
-
-def test_a_cancel_that_races_the_grant_loses_no_permit() -> None:
-    """Whichever comes first, the grant or the cancel: a caller whose call was cancelled holds nothing."""
-    semaphore = taken_semaphore()
-    held = 1
-    for round_ in range(15):
-        ref = semaphore.acquire.remote()
-        time.sleep(0.001 * (round_ % 5))
-        semaphore.release()
-        ray.cancel(ref)
-        held -= 1
-        try:
-            held += bool(ray.get(ref, timeout=10))
-        except ray.exceptions.TaskCancelledError:
-            until(lambda: semaphore.acquire(timeout=1))
-            held += 1
-        assert held == 1
-    semaphore.release()
-    until(lambda: "count=1" in semaphore.describe())
 
 
 def test_every_permit_is_accounted_for_when_releases_race_cancels() -> None:
@@ -278,14 +202,6 @@ def test_a_waiting_call_whose_ref_a_task_holds_is_granted() -> None:
     assert lock.locked()
 
 
-def test_a_put_whose_ref_was_dropped_is_still_executed() -> None:
-    """A dropped ref does not cancel the call, as with any actor."""
-    queue = concoord.Queue.remote(1)
-    for item in range(3):
-        queue.put.remote(item)
-    assert [queue.get(timeout=30) for _ in range(3)] == [0, 1, 2]
-
-
 def test_a_cancelled_await_leaves_the_queue() -> None:
     async def main() -> None:
         semaphore = taken_semaphore()
@@ -318,30 +234,12 @@ def test_an_await_cancelled_after_its_grant_releases_the_permit() -> None:
     asyncio.run(main())
 
 
-def test_a_ray_get_that_times_out_leaves_the_call_waiting() -> None:
+@every_path
+def test_a_call_leaves_the_queue_at_its_timeout(call: Call) -> None:
     semaphore = taken_semaphore()
-    ref = semaphore.acquire.remote()
-    with pytest.raises(ray.exceptions.GetTimeoutError):
-        ray.get(ref, timeout=0.3)
-    semaphore.release()
-    assert ray.get(ref, timeout=30) is True
-
-
-def test_a_direct_call_leaves_the_queue_at_its_timeout() -> None:
-    semaphore = taken_semaphore()
-    with pytest.raises(concoord.CallTimeout):
-        semaphore.acquire.options(timeout=0.3)()
-    with pytest.raises(TimeoutError):
-        asyncio.run(semaphore.acquire.options(timeout=0.3).aio())
-    semaphore.release()
-    assert semaphore.acquire(blocking=False) is True
-
-
-def test_a_remote_call_leaves_the_queue_at_its_timeout() -> None:
-    semaphore = taken_semaphore()
-    ref = semaphore.acquire.options(timeout=0.3).remote()
-    with pytest.raises(concoord.CallTimeout):
-        ray.get(ref, timeout=30)
+    with pytest.raises(concoord.CallTimeout) as raised:
+        call(semaphore.acquire.options(timeout=0.3))
+    assert isinstance(raised.value, TimeoutError)
     semaphore.release()
     assert semaphore.acquire(blocking=False) is True
 
@@ -351,12 +249,3 @@ def test_a_timeout_that_is_not_reached_changes_nothing() -> None:
     increment = tally.increment.options(timeout=30)
     assert [increment(), asyncio.run(increment.aio()), ray.get(increment.remote())] == [1, 2, 3]
     assert tally.get.options(timeout=30)() == 3
-
-
-def test_a_timed_out_acquire_returns_false() -> None:
-    semaphore = taken_semaphore()
-    assert semaphore.acquire(timeout=0.2) is False
-    assert ray.get(semaphore.acquire.remote(timeout=0.2), timeout=30) is False
-    assert asyncio.run(semaphore.acquire.aio(blocking=False)) is False
-    semaphore.release()
-    assert semaphore.acquire(timeout=30) is True

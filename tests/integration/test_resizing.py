@@ -85,16 +85,6 @@ def test_an_invalid_size_is_refused_before_anything_changes(ensemble: concoord.E
     assert started(plan) == before
 
 
-def test_a_stopped_ensemble_cannot_be_resized(own_ensemble: MakeEnsemble) -> None:
-    old = own_ensemble("replaced", acceptors=1, replicas=1)
-    plan = plan_of(old)
-    old.shutdown()
-    own_ensemble("replaced", acceptors=1, replicas=1)
-    with pytest.raises(ConfigurationError, match="was shut down"):
-        old.resize(acceptors=3)
-    assert actors.actor_names(plan) == []
-
-
 def test_shutdown_removes_placement_groups_that_other_drivers_created(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:

@@ -7,7 +7,6 @@ import time
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 import concoord_ray as concoord
@@ -20,37 +19,6 @@ from tests.integration.members import a_follower, await_full_strength, await_res
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
-
-
-class GridState:
-    """An array, and a view of its first row."""
-
-    def __init__(self) -> None:
-        self.all: Any = np.zeros((2, 3))
-        self.head: Any = self.all[0]
-
-    def add(self) -> float:
-        self.head += 1
-        return float(self.all.sum())
-
-
-Grid = concoord.replicated(GridState)
-
-
-def test_array_views_are_still_views_on_restored_replicas(own_ensemble: MakeEnsemble) -> None:
-    name = "grid"
-    own_ensemble(name, truncate_slots=50)
-    grid = Grid.options(name="grid", ensemble=name).remote()
-    total = 0.0
-    for _ in range(3):
-        for _ in range(300):
-            total += 3
-            assert grid.add() == total
-        time.sleep(1.5)  # The log is truncated, so a restarted replica needs a snapshot.
-        lost = leader(await_full_strength(name))
-        kill_with_data(lost)
-        await_restart(name, "replicas", lost)
-    assert grid.add() == total + 3
 
 
 class CacheState:

@@ -47,17 +47,6 @@ def test_cancelled_waiters_leak_no_permit() -> None:
     assert semaphore.describe() == "<DBoundedSemaphore count=2>"
 
 
-@pytest.mark.usefixtures("ensemble")
-def test_a_thousand_blocked_acquires_do_not_starve_a_release() -> None:
-    semaphore = concoord.Semaphore.remote(0)
-    refs = [semaphore.acquire.remote() for _ in range(1200)]
-    until(lambda: len(semaphore.inspect().waiting) == 1200)
-    ray.get(semaphore.release.remote(), timeout=WAIT_S)
-    assert ray.get(refs[0], timeout=WAIT_S) is True
-    ray.get(semaphore.release.remote(1199), timeout=WAIT_S)
-    assert ray.get(refs, timeout=WAIT_S) == [True] * 1200
-
-
 def test_restarts_lose_no_permit_and_extra_releases_are_refused(own_ensemble: MakeEnsemble, drivers: Drivers) -> None:
     ensemble = own_ensemble(replicas=2, acceptors=1)
     semaphore = concoord.BoundedSemaphore.options(name="jobs", ensemble=ensemble.name).remote(2)

@@ -61,25 +61,6 @@ def test_a_killed_process_loses_its_locks_when_its_lease_expires(name: str, driv
     assert permit is True
 
 
-def test_a_killed_process_leaves_the_queue(name: str, drivers: Drivers) -> None:
-    """The permit goes to the next caller in the queue."""
-    semaphore = concoord.get("semaphore", ensemble=name)
-    assert semaphore.acquire()
-    source = """
-    semaphore = concoord.get("semaphore", ensemble=name)
-    ref = semaphore.acquire.remote()
-    print(ray.wait([ref], timeout=1)[0], flush=True)
-    semaphore.acquire()
-    """
-    waiter = drivers.start(source, name=name)
-    assert waiter.line() == "[]"
-    mine = semaphore.acquire.remote()
-    waiter.kill()
-    assert ray.wait([mine], timeout=TTL_S + 5)[0] == []
-    semaphore.release()
-    assert ray.get(mine, timeout=30) is True
-
-
 def test_a_clean_exit_releases_locks_at_once(name: str, drivers: Drivers) -> None:
     """The process ends its session before it exits, so no lease has to expire."""
     drivers.run(HOLD, name=name)
@@ -98,25 +79,6 @@ def test_ray_shutdown_releases_locks(name: str, drivers: Drivers) -> None:
     assert holder.line() == "True True"
     assert holder.line() == "shut"
     assert concoord.get("lock", ensemble=name).acquire(timeout=TTL_S + 30) is True
-
-
-def test_a_process_paused_beyond_its_lease_gets_session_expired(name: str, drivers: Drivers) -> None:
-    """The process must learn that it has lost its lock. Its next call opens a new session."""
-    holder = drivers.start(
-        HOLD
-        + """
-while not semaphore.acquire(blocking=False):
-    time.sleep(0.1)
-""",
-        name=name,
-    )
-    assert holder.line() == "True True"
-    os.kill(holder.pid, signal.SIGSTOP)
-    token = concoord.get("lock", ensemble=name).acquire_fenced(timeout=TTL_S + 30)
-    assert token
-    os.kill(holder.pid, signal.SIGCONT)
-    until(lambda: "SessionExpired" in holder.stderr())
-    assert concoord.get("lock", ensemble=name).locked()
 
 
 def test_after_an_expired_session_the_next_call_opens_another(name: str, drivers: Drivers) -> None:

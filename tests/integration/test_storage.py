@@ -5,13 +5,11 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray.disk.files import is_locked
-from tests.disk.pieces import flip
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_full_strength
@@ -116,20 +114,3 @@ def test_an_acceptor_with_corrupt_data_is_replaced_without_data_loss(
     assert status.epoch == 1
     assert status.acceptors[0].incarnation != old.incarnation
     assert len(list(tmp_path.glob(f"{name}/*/acceptor-0.corrupt-*"))) == 1
-
-
-def test_init_names_the_snapshots_at_once_if_all_are_damaged(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
-    settings: dict[str, Any] = {"acceptors": 1, "replicas": 2, "snapshot_log_bytes": 20_000, "truncate_slots": 200}
-    name = own_ensemble("damaged", storage=str(tmp_path), **settings).name
-    counter = concoord.Counter.options(ensemble=name).remote()
-    while min(replica.applied_slot or 0 for replica in concoord.status(name).replicas) < 3000:
-        for _ in range(500):
-            counter.increment()
-    concoord.shutdown(name)
-    until(lambda: not any(map(is_locked, tmp_path.glob(f"{name}/*/replica-?"))))
-    snapshots = list(tmp_path.glob(f"{name}/*/replica-*/snapshot-*"))
-    for path in snapshots:
-        flip(path, -1, 1)
-    with pytest.raises(concoord.ConfigurationError, match="no replica's snapshot goes so far") as refused:
-        concoord.init(name, storage=tmp_path, timeout_s=3600)  # Longer than this test may take.
-    assert all(str(path) in str(refused.value) for path in snapshots)

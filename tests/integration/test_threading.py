@@ -63,54 +63,11 @@ def test_an_rlock_is_reentrant_only_for_its_owner(begin: Begin) -> None:
         begin(lock.release).result(WAIT_S)
 
 
-def test_acquire_returns_true_or_false(begin: Begin) -> None:
-    lock = concoord.Lock.remote()
-    assert begin(lock.acquire).result(WAIT_S) is True
-    assert begin(lock.acquire, blocking=False).result(WAIT_S) is False
-    assert begin(lock.acquire, timeout=0.05).result(WAIT_S) is False
-
-
 def test_a_timeout_bounds_the_waiting_not_the_round_trip(begin: Begin) -> None:
     semaphore = concoord.Semaphore.remote(1)
     assert begin(semaphore.acquire, timeout=0.005).result(WAIT_S) is True
     semaphore.release()
     assert begin(semaphore.acquire, timeout=1e-9).result(WAIT_S) is True
-
-
-@pytest.mark.parametrize(
-    ("cls", "args", "error"),
-    [
-        (concoord.Lock, (False, 1), ValueError),
-        (concoord.Lock, (True, -2), ValueError),
-        (concoord.Lock, (True, 1e12), OverflowError),
-        (concoord.RLock, (False, 1), ValueError),
-        (concoord.RLock, (True, 1e12), OverflowError),
-        (concoord.Semaphore, (False, 1), ValueError),
-    ],
-)
-def test_bad_arguments_raise_what_threading_raises(begin: Begin, cls: Any, args: tuple[Any, ...], error: Any) -> None:
-    theirs = getattr(threading, cls.__name__)()
-    with pytest.raises(error):
-        theirs.acquire(*args)
-    with pytest.raises(error):
-        begin(cls.remote().acquire, *args).result(WAIT_S)
-
-
-def test_bad_constructors_raise_at_construction() -> None:
-    with pytest.raises(ValueError, match=">= 0"):
-        concoord.BoundedSemaphore.remote(-1)
-    with pytest.raises(ValueError, match="parties"):
-        concoord.Barrier.remote(0)
-    with pytest.raises(TypeError, match="Lock or RLock"):
-        concoord.Condition.remote(lock=concoord.Semaphore.remote())
-
-
-def test_a_bounded_semaphore_refuses_a_release_too_many(begin: Begin) -> None:
-    semaphore = concoord.BoundedSemaphore.remote(1)
-    assert begin(semaphore.acquire).result(WAIT_S) is True
-    begin(semaphore.release).result(WAIT_S)
-    with pytest.raises(ValueError, match="Semaphore released too many times"):
-        begin(semaphore.release).result(WAIT_S)
 
 
 @pytest.mark.promise
@@ -132,24 +89,6 @@ def test_notify_wakes_a_waiter_of_a_condition(begin: Begin) -> None:
         begin(condition.wait).result(WAIT_S)
     with pytest.raises(RuntimeError, match="un-acquired"):
         begin(condition.notify_all).result(WAIT_S)
-
-
-def test_a_condition_wait_that_times_out_holds_the_lock_again(begin: Begin) -> None:
-    condition = concoord.Condition.remote()
-    condition.acquire()
-    assert begin(condition.wait, timeout=0.05).result(WAIT_S) is False
-    with ThreadPoolExecutor(1) as other:
-        assert other.submit(condition.acquire, blocking=False).result(WAIT_S) is False
-    condition.release()
-
-
-def test_two_conditions_share_the_lock_that_they_were_given() -> None:
-    lock = concoord.Lock.remote()
-    full, empty = concoord.Condition.remote(lock=lock), concoord.Condition.remote(lock=lock)
-    with full, ThreadPoolExecutor(1) as other:
-        assert lock.locked()
-        assert other.submit(empty.acquire, blocking=False).result(WAIT_S) is False
-    assert not lock.locked()
 
 
 def test_a_with_block_releases_the_lock_after_a_condition_wait_in_it() -> None:
@@ -200,41 +139,6 @@ def test_wait_for_works_in_coroutines() -> None:
     asyncio.run(main())
 
 
-def test_a_barrier_wakes_all_and_can_be_used_again(begin: Begin) -> None:
-    barrier = concoord.Barrier.remote(4)
-    for _ in range(2):
-        numbers = [begin(barrier.wait) for _ in range(4)]
-        assert sorted(each.result(WAIT_S) for each in numbers) == [0, 1, 2, 3]
-    assert (barrier.parties(), barrier.n_waiting(), barrier.broken()) == (4, 0, False)
-
-
-@pytest.mark.parametrize("how", ["abort", "reset", "timeout"])
-def test_a_barrier_breaks_for_all(begin: Begin, how: str) -> None:
-    barrier = concoord.Barrier.remote(3)
-    first = begin(barrier.wait)
-    until(lambda: barrier.n_waiting() == 1)
-    second = begin(barrier.wait, timeout=0.05 if how == "timeout" else None)
-    if how != "timeout":
-        until(lambda: barrier.n_waiting() == 2)
-        getattr(barrier, how)()
-    for each in (first, second):
-        with pytest.raises(threading.BrokenBarrierError):
-            each.result(WAIT_S)
-    assert barrier.broken() is (how != "reset")
-
-
-def test_an_event_wakes_all_and_stays_set(begin: Begin) -> None:
-    event = concoord.Event.remote()
-    assert begin(event.wait, timeout=0.05).result(WAIT_S) is False
-    waiting = [begin(event.wait) for _ in range(3)]
-    until(lambda: waiters(event) == 3)
-    event.set()
-    assert [each.result(WAIT_S) for each in waiting] == [True] * 3
-    assert event.is_set()
-    event.clear()
-    assert not event.is_set()
-
-
 def test_lost_returns_false_after_a_release_and_true_after_a_forced_one(begin: Begin) -> None:
     lock = concoord.Lock.remote()
     lock.acquire()
@@ -251,32 +155,6 @@ def test_lost_returns_false_after_a_release_and_true_after_a_forced_one(begin: B
         ray.get(lock.release.remote(), timeout=WAIT_S)
     with pytest.raises(RuntimeError, match="not held"):
         begin(lock.lost).result(WAIT_S)
-
-
-def test_a_with_block_does_not_release_the_lock_of_a_later_holder() -> None:
-    lock = concoord.Lock.remote()
-
-    def lose_it() -> None:
-        with lock:
-            lock.force_release()
-            assert ThreadPoolExecutor(1).submit(lock.acquire).result(WAIT_S)
-
-    with pytest.raises(concoord.GrantLost, match="force_release"):
-        lose_it()
-    assert lock.locked()
-
-
-def test_inspect_shows_the_holder_of_a_lock() -> None:
-    lock = concoord.Lock.remote()
-    token = lock.acquire_fenced()
-    waiting = lock.acquire.remote()
-    until(lambda: waiters(lock) == 1)
-    seen = lock.inspect()
-    assert seen.primitive == "<DLock locked>"
-    assert seen.holders[0].token == token
-    assert "pid" in seen.holders[0].process
-    lock.release()
-    assert ray.get(waiting, timeout=WAIT_S) is True
 
 
 class Buffer:

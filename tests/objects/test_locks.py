@@ -660,7 +660,9 @@ def test_an_rwlock_can_only_be_released_in_the_mode_that_the_caller_holds(take: 
 def test_acquiring_an_rwlock_again_raises_and_blocks_nobody(held: str, asked: str) -> None:
     story = Story(RWLock)
     story.does("a", f"acquire_{held}")
-    assert story.does("a", f"acquire_{asked}") == {"a": RuntimeError}
+    failure = story.fails("a", f"acquire_{asked}")
+    assert type(failure) is RuntimeError
+    assert ("not re-entrant" if held == asked else f"release_{held} comes before acquire_{asked}") in str(failure)
     assert story.does("b", f"acquire_{held}") == ({"b": True} if held == "read" else {})
     assert "a" in story.does("a", f"release_{held}")
     assert story.read("inspect").waiting == ()
