@@ -146,9 +146,9 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "_close_timer", "_closing", "_coalescer", "_error", "_gone", "_handler", "_loop",
-        "_max_frame_bytes", "_outgoing", "_parser", "_queue_limit_bytes", "_queued_bytes", "_reading_paused",
+        "_max_frame_bytes", "_outgoing", "_parser", "_queue_limit_bytes", "_queued_bytes",
         "_room_wanted", "_transport", "_urgent", "_urgent_bytes", "_waiting", "_whole_bytes", "_writing_paused",
-        "_written_bytes", "dialed", "dropped", "peer",
+        "_written_bytes", "dialed", "peer",
     )  # fmt: skip
 
     def __init__(
@@ -162,8 +162,6 @@ class Connection(asyncio.Protocol):
     ) -> None:
         self.peer = peer
         self.dialed = dialed
-        #: Number of frames dropped because the connection was closing or the peer too slow.
-        self.dropped = 0
         self._transport = transport
         self._handler = handler
         self._gone = gone
@@ -183,7 +181,6 @@ class Connection(asyncio.Protocol):
         self._coalescer = coalescer_of(self._loop)
         self._waiting = False  # for the flush at the end of the turn
         self._writing_paused = False
-        self._reading_paused = False
         self._closing = False
         self._error: Exception | None = None
         self._close_timer: asyncio.TimerHandle | None = None
@@ -253,7 +250,6 @@ class Connection(asyncio.Protocol):
         if not 0 < length <= self._max_frame_bytes:
             raise self._unsendable(length)
         if self._closing:
-            self.dropped += 1
             return False
         if self._queued_bytes > self._queue_limit_bytes:
             self._overflow()
@@ -294,18 +290,6 @@ class Connection(asyncio.Protocol):
         self._waiting = False
         self._write()
         self._tell_room()
-
-    def pause_reading(self) -> None:
-        """Stop reading from the socket. Frames that were already read are still delivered."""
-        if not self._reading_paused and not self._closing:
-            self._reading_paused = True
-            self._transport.pause_reading()
-
-    def resume_reading(self) -> None:
-        """Read again after ``pause_reading``."""
-        if self._reading_paused and not self._closing:
-            self._reading_paused = False
-            self._transport.resume_reading()
 
     def close(self) -> None:
         """Send what is queued, then close; ``Handler.closed`` follows. Nothing more is received."""
@@ -411,7 +395,6 @@ class Connection(asyncio.Protocol):
         )
 
     def _overflow(self) -> None:
-        self.dropped += 1
         error = SlowPeer(
             f"{self.peer} reads too slowly: {self.send_buffer_bytes} bytes wait, and at most "
             f"{_MAX_SEND_BUFFER_BYTES} may. The connection was cut; redialing is safe."

@@ -52,17 +52,14 @@ def answering(monkeypatch: pytest.MonkeyPatch) -> Answering:
     return Answering(monkeypatch)
 
 
-def test_cancelling_an_await_after_its_reply_withdraws_the_call(client: Client, answering: Answering) -> None:
-    async def main() -> None:
-        task = asyncio.create_task(client.call_async(ACQUIRE, flags=MethodFlag.PARKS))
-        await asyncio.sleep(0)
-        call = answering.answered.get(timeout=PATIENCE_S)  # This event loop has not seen the reply yet.
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert answering.cancelled.get(timeout=PATIENCE_S) is call
-
-    asyncio.run(main())
+async def test_cancelling_an_await_after_its_reply_withdraws_the_call(client: Client, answering: Answering) -> None:
+    task = asyncio.create_task(client.call_async(ACQUIRE, flags=MethodFlag.PARKS))
+    await asyncio.sleep(0)
+    call = answering.answered.get(timeout=PATIENCE_S)  # This event loop has not seen the reply yet.
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert answering.cancelled.get(timeout=PATIENCE_S) is call
 
 
 def test_interrupting_a_wait_after_its_reply_withdraws_the_call(
@@ -126,15 +123,12 @@ def test_stopping_a_client_twice_ends_its_thread_without_an_error(
     assert client._loop.is_closed()
 
 
-def test_closing_a_coroutine_after_its_reply_withdraws_the_call(client: Client, answering: Answering) -> None:
-    async def main() -> None:
-        coroutine = client.call_async(ACQUIRE, flags=MethodFlag.PARKS)
-        coroutine.send(None)
-        call = answering.answered.get(timeout=PATIENCE_S)
-        coroutine.close()
-        assert answering.cancelled.get(timeout=PATIENCE_S) is call
-
-    asyncio.run(main())
+async def test_closing_a_coroutine_after_its_reply_withdraws_the_call(client: Client, answering: Answering) -> None:
+    coroutine = client.call_async(ACQUIRE, flags=MethodFlag.PARKS)
+    coroutine.send(None)
+    call = answering.answered.get(timeout=PATIENCE_S)
+    coroutine.close()
+    assert answering.cancelled.get(timeout=PATIENCE_S) is call
 
 
 def test_completed_calls_are_not_withdrawn(client: Client, answering: Answering) -> None:

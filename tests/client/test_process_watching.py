@@ -38,78 +38,65 @@ def watch_of(process: subprocess.Popen[bytes], session: int) -> WatchProcess:
     return WatchProcess(session, process.pid, started)
 
 
-def test_the_death_of_a_process_is_reported_with_its_last_session(child: subprocess.Popen[bytes]) -> None:
-    async def main() -> None:
-        died: asyncio.Queue[int] = asyncio.Queue()
-        watches = Watches(10, died.put_nowait)
-        for session in (1, 2, 2):
-            watches.watch(watch_of(child, session))
-        assert len(watches) == 1
-        child.kill()
-        assert await asyncio.wait_for(died.get(), PATIENCE_S) == 2
-        assert died.empty()
-        assert len(watches) == 0
-
-    asyncio.run(main())
+async def test_the_death_of_a_process_is_reported_with_its_last_session(child: subprocess.Popen[bytes]) -> None:
+    died: asyncio.Queue[int] = asyncio.Queue()
+    watches = Watches(10, died.put_nowait)
+    for session in (1, 2, 2):
+        watches.watch(watch_of(child, session))
+    assert len(watches) == 1
+    child.kill()
+    assert await asyncio.wait_for(died.get(), PATIENCE_S) == 2
+    assert died.empty()
+    assert len(watches) == 0
 
 
-def test_a_process_with_another_start_time_or_a_dead_one_is_not_watched(child: subprocess.Popen[bytes]) -> None:
+async def test_a_process_with_another_start_time_or_a_dead_one_is_not_watched(child: subprocess.Popen[bytes]) -> None:
     """A pid alone may be of another process, or of another container."""
-
-    async def main() -> None:
-        watches = Watches(10, lambda _: pytest.fail("nobody is known to have died"))
-        watch = watch_of(child, 1)
-        watches.watch(WatchProcess(1, watch.pid, watch.started + 1))
-        child.kill()
-        child.wait(PATIENCE_S)
-        watches.watch(watch)
-        assert len(watches) == 0
-
-    asyncio.run(main())
+    watches = Watches(10, lambda _: pytest.fail("nobody is known to have died"))
+    watch = watch_of(child, 1)
+    watches.watch(WatchProcess(1, watch.pid, watch.started + 1))
+    child.kill()
+    child.wait(PATIENCE_S)
+    watches.watch(watch)
+    assert len(watches) == 0
 
 
-def test_the_number_of_watched_processes_is_limited(child: subprocess.Popen[bytes]) -> None:
-    async def main() -> None:
-        watches = Watches(1, lambda _: None)
-        watches.watch(watch_of(child, 1))
-        own = start_time(os.getpid())
-        assert own is not None
-        watches.watch(WatchProcess(2, os.getpid(), own))
-        assert len(watches) == 1
-        watches.close()
-        assert len(watches) == 0
-
-    asyncio.run(main())
+async def test_the_number_of_watched_processes_is_limited(child: subprocess.Popen[bytes]) -> None:
+    watches = Watches(1, lambda _: None)
+    watches.watch(watch_of(child, 1))
+    own = start_time(os.getpid())
+    assert own is not None
+    watches.watch(WatchProcess(2, os.getpid(), own))
+    assert len(watches) == 1
+    watches.close()
+    assert len(watches) == 0
 
 
-def test_a_gateway_expires_the_session_of_a_dead_process_and_retries(
+async def test_a_gateway_expires_the_session_of_a_dead_process_and_retries(
     child: subprocess.Popen[bytes], sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def main() -> None:
-        gateway = GatewayRole(boot(Role.GATEWAY), ProcessInfo("127.0.0.1", "node", 1), NoDiscovery())
-        gateway.connected(LEADER)
-        gateway.receive(LEADER, [Leading()])
-        gateway.connected(Member(Role.CLIENT, 0, 99))
-        sent.clear()
-        gateway.receive(Member(Role.CLIENT, 0, 99), [watch_of(child, 7)])
-        child.kill()
-        give_up_s = time.monotonic() + PATIENCE_S
-        while not sent:
-            assert time.monotonic() < give_up_s
-            await asyncio.sleep(0.01)
-        first = expired(sent)
-        gateway.receive(LEADER, [NotLeader(None, True)])
-        late_s = time.monotonic() + 2 * gateway.participant.boot.config.quorum_timeout_s
-        monkeypatch.setattr(time, "monotonic", lambda: late_s)
-        gateway.tick(late_s)
-        gateway.receive(LEADER, [Leading()])
-        again = expired(sent)
-        assert again != first
-        gateway.receive(LEADER, [Reply(0, again, Outcome.PLAIN, encode_plain(None))])
-        gateway.receive(LEADER, [NotLeader(None, True), Leading()])
-        assert sent == []
-
-    asyncio.run(main())
+    gateway = GatewayRole(boot(Role.GATEWAY), ProcessInfo("127.0.0.1", "node", 1), NoDiscovery())
+    gateway.connected(LEADER)
+    gateway.receive(LEADER, [Leading()])
+    gateway.connected(Member(Role.CLIENT, 0, 99))
+    sent.clear()
+    gateway.receive(Member(Role.CLIENT, 0, 99), [watch_of(child, 7)])
+    child.kill()
+    give_up_s = time.monotonic() + PATIENCE_S
+    while not sent:
+        assert time.monotonic() < give_up_s
+        await asyncio.sleep(0.01)
+    first = expired(sent)
+    gateway.receive(LEADER, [NotLeader(None, True)])
+    late_s = time.monotonic() + 2 * gateway.participant.boot.config.quorum_timeout_s
+    monkeypatch.setattr(time, "monotonic", lambda: late_s)
+    gateway.tick(late_s)
+    gateway.receive(LEADER, [Leading()])
+    again = expired(sent)
+    assert again != first
+    gateway.receive(LEADER, [Reply(0, again, Outcome.PLAIN, encode_plain(None))])
+    gateway.receive(LEADER, [NotLeader(None, True), Leading()])
+    assert sent == []
 
 
 def expired(sent: Sent) -> int:

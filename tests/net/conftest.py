@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+from collections.abc import Callable
 
 import pytest
 
 from concoord_ray.net import peers
 from concoord_ray.net.sockets import new_event_loop
-from tests.net.ends import Loop
+from tests.net.ends import run
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, new_event_loop], ids=["asyncio", "uvloop"])
-def new_loop(request: pytest.FixtureRequest) -> Loop:
-    """Makes the loop to run the test on."""
-    made: Loop = request.param
-    return made
+def run_coroutine(request: pytest.FixtureRequest) -> Callable[..., object]:
+    """Runs a test that is a coroutine function."""
+    return functools.partial(run, request.param)
 
 
 @pytest.fixture(autouse=True)

@@ -15,159 +15,120 @@ from concoord_ray.net import connection, peers
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import Backoff, Dialer, Listener
 from concoord_ray.paxos.messages import Member, Role
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Pair, Recorder, run, until
+from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Pair, Recorder, until
 
 NEXT_LIFE = PeerIdentity("default", Member(Role.REPLICA, 0, 0xC0FFEE))
 
 
-def test_frames_go_both_ways_in_order(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair(echo=True) as pair:
-            connection = pair.dialer.connection
-            assert connection is pair.client.connections[0]
-            assert connection.dialed
-            assert connection.peer == REPLICA
-            sent = [b"%d" % number * (number % 50 + 1) for number in range(2000)]
-            for payload in sent:
-                connection.send(payload)
-            await until(lambda: len(pair.client.payloads) == len(sent))
-            assert pair.client.payloads == sent
-
-    run(new_loop, main())
+async def test_frames_go_both_ways_in_order() -> None:
+    async with Pair(echo=True) as pair:
+        connection = pair.dialer.connection
+        assert connection is pair.client.connections[0]
+        assert connection.dialed
+        assert connection.peer == REPLICA
+        sent = [b"%d" % number * (number % 50 + 1) for number in range(2000)]
+        for payload in sent:
+            connection.send(payload)
+        await until(lambda: len(pair.client.payloads) == len(sent))
+        assert pair.client.payloads == sent
 
 
-def test_a_large_frame_arrives_whole(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair(echo=True) as pair:
-            large = random.Random(7).randbytes(8 << 20)
-            pair.client.connections[0].send(large)
-            await until(lambda: bool(pair.client.payloads))
-            assert pair.client.payloads == [large]
-
-    run(new_loop, main())
-
-
-def test_a_paused_reader_holds_its_sender_back_and_loses_nothing(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair() as pair:
-            reader, sender = pair.server.connections[0], pair.client.connections[0]
-            reader.pause_reading()
-            part = b"p" * (1 << 20)
-            for _ in range(24):
-                sender.send(part)
-                await asyncio.sleep(0)
-            assert sender.send_buffer_bytes > 0
-            assert sum(map(len, pair.server.payloads)) < 24 << 20
-            reader.resume_reading()
-            await until(lambda: len(pair.server.payloads) == 24)
-            assert pair.server.payloads == [part] * 24
-            assert sender.send_buffer_bytes == 0
-
-    run(new_loop, main())
+async def test_a_paused_reader_holds_its_sender_back_and_loses_nothing() -> None:
+    async with Pair() as pair:
+        reader, sender = pair.server.connections[0], pair.client.connections[0]
+        reader._transport.pause_reading()
+        part = b"p" * (1 << 20)
+        for _ in range(24):
+            sender.send(part)
+            await asyncio.sleep(0)
+        assert sender.send_buffer_bytes > 0
+        assert sum(map(len, pair.server.payloads)) < 24 << 20
+        reader._transport.resume_reading()
+        await until(lambda: len(pair.server.payloads) == 24)
+        assert pair.server.payloads == [part] * 24
+        assert sender.send_buffer_bytes == 0
 
 
-def test_a_reader_that_never_resumes_is_disconnected(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reader_that_never_resumes_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "_MAX_SEND_BUFFER_BYTES", 1 << 20)
-
-    async def main() -> None:
-        async with Pair() as pair:
-            pair.server.connections[0].pause_reading()
-            sender = pair.client.connections[0]
-            await until(lambda: not sender.send(b"p" * (1 << 18)))
-            await until(lambda: bool(pair.client.ended))
-            assert "reads too slowly" in str(pair.client.ended[0][1])
-
-    run(new_loop, main())
+    async with Pair() as pair:
+        pair.server.connections[0]._transport.pause_reading()
+        sender = pair.client.connections[0]
+        await until(lambda: not sender.send(b"p" * (1 << 18)))
+        await until(lambda: bool(pair.client.ended))
+        assert "reads too slowly" in str(pair.client.ended[0][1])
 
 
-def test_a_lost_connection_is_dialed_again(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair() as pair:
-            for lives in range(2, 5):
-                # The dialer's end opens first, since the listener has yet to check its proof.
-                await until(lambda: len(pair.server.connections) == len(pair.client.connections))
-                pair.server.connections[-1].close()
-                await until(lambda lives=lives: len(pair.client.connections) == lives)  # type: ignore[misc]
-            assert len(pair.client.ended) == 3
-            assert pair.dialer.connection is pair.client.connections[-1]
-
-    run(new_loop, main())
+async def test_a_lost_connection_is_dialed_again() -> None:
+    async with Pair() as pair:
+        for lives in range(2, 5):
+            # The dialer's end opens first, since the listener has yet to check its proof.
+            await until(lambda: len(pair.server.connections) == len(pair.client.connections))
+            pair.server.connections[-1].close()
+            await until(lambda lives=lives: len(pair.client.connections) == lives)  # type: ignore[misc]
+        assert len(pair.client.ended) == 3
+        assert pair.dialer.connection is pair.client.connections[-1]
 
 
-def test_a_connection_that_closes_at_once_is_dialed_again_after_a_pause(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_connection_that_closes_at_once_is_dialed_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_RECONNECT_MIN_S", 1000.0)
-
-    async def main() -> None:
-        async with Pair() as pair:
-            pair.server.connections[0].close()
-            await until(lambda: len(pair.client.ended) == 1)
-            await asyncio.sleep(0.1)
-            assert len(pair.client.connections) == 1
-            assert pair.dialer.connection is None
-
-    run(new_loop, main())
+    async with Pair() as pair:
+        pair.server.connections[0].close()
+        await until(lambda: len(pair.client.ended) == 1)
+        await asyncio.sleep(0.1)
+        assert len(pair.client.connections) == 1
+        assert pair.dialer.connection is None
 
 
-def test_a_dialer_connects_to_a_listener_that_starts_later(new_loop: Loop) -> None:
-    async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as reserved:
-            address = Address(*reserved.getsockname())
-        client = Recorder()
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client)
+async def test_a_dialer_connects_to_a_listener_that_starts_later() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as reserved:
+        address = Address(*reserved.getsockname())
+    client = Recorder()
+    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client)
+    dialer.dial(address)
+    await asyncio.sleep(0.05)
+    assert dialer.connection is None
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        await listener.start(*address)
+        await until(lambda: dialer.connection is not None)
+        dialer.close()
+        await dialer.wait_closed()
+
+
+async def test_retarget_drops_the_old_connection_and_opens_the_new() -> None:
+    async with Pair() as pair:
+        moved = Listener(NEXT_LIFE, SECRET, MAX_FRAME_BYTES, Recorder())
+        address = await moved.start("127.0.0.1", 0)
+        pair.dialer.retarget(address, NEXT_LIFE.member)
+        old = pair.client.connections[0]
+        assert pair.dialer.connection is not old
+        assert not old.is_open
+        await until(lambda: pair.dialer.connection is not None)
+        assert [connection.peer for connection in pair.client.connections] == [REPLICA, NEXT_LIFE]
+        await until(lambda: len(pair.client.ended) == 1)
+        assert pair.client.ended[0] == (old, None)
+        # A repetition changes nothing.
+        pair.dialer.retarget(address, NEXT_LIFE.member)
+        assert pair.dialer.connection is pair.client.connections[1]
+        await moved.close()
+
+
+async def test_another_incarnation_than_expected_is_reported_and_never_opened() -> None:
+    server, client = Recorder(), Recorder()
+    mismatches: list[tuple[Member, Member]] = []
+    async with Listener(NEXT_LIFE, SECRET, MAX_FRAME_BYTES, server) as listener:
+        dialer = Dialer(
+            CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, mismatch=lambda *both: mismatches.append(both)
+        )
+        address = await listener.start("127.0.0.1", 0)
         dialer.dial(address)
-        await asyncio.sleep(0.05)
-        assert dialer.connection is None
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            await listener.start(*address)
-            await until(lambda: dialer.connection is not None)
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
-
-
-def test_retarget_drops_the_old_connection_and_opens_the_new(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair() as pair:
-            moved = Listener(NEXT_LIFE, SECRET, MAX_FRAME_BYTES, Recorder())
-            address = await moved.start("127.0.0.1", 0)
-            pair.dialer.retarget(address, NEXT_LIFE.member)
-            old = pair.client.connections[0]
-            assert pair.dialer.connection is not old
-            assert not old.is_open
-            await until(lambda: pair.dialer.connection is not None)
-            assert [connection.peer for connection in pair.client.connections] == [REPLICA, NEXT_LIFE]
-            await until(lambda: len(pair.client.ended) == 1)
-            assert pair.client.ended[0] == (old, None)
-            # A repetition changes nothing.
-            pair.dialer.retarget(address, NEXT_LIFE.member)
-            assert pair.dialer.connection is pair.client.connections[1]
-            await moved.close()
-
-    run(new_loop, main())
-
-
-def test_another_incarnation_than_expected_is_reported_and_never_opened(new_loop: Loop) -> None:
-    async def main() -> None:
-        server, client = Recorder(), Recorder()
-        mismatches: list[tuple[Member, Member]] = []
-        async with Listener(NEXT_LIFE, SECRET, MAX_FRAME_BYTES, server) as listener:
-            dialer = Dialer(
-                CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, mismatch=lambda *both: mismatches.append(both)
-            )
-            address = await listener.start("127.0.0.1", 0)
-            dialer.dial(address)
-            await until(lambda: len(mismatches) >= 2)
-            assert set(mismatches) == {(REPLICA.member, NEXT_LIFE.member)}
-            assert client.connections == server.connections == []
-            dialer.retarget(address, NEXT_LIFE.member)
-            await until(lambda: dialer.connection is not None)
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
+        await until(lambda: len(mismatches) >= 2)
+        assert set(mismatches) == {(REPLICA.member, NEXT_LIFE.member)}
+        assert client.connections == server.connections == []
+        dialer.retarget(address, NEXT_LIFE.member)
+        await until(lambda: dialer.connection is not None)
+        dialer.close()
+        await dialer.wait_closed()
 
 
 @pytest.mark.parametrize(
@@ -179,87 +140,72 @@ def test_another_incarnation_than_expected_is_reported_and_never_opened(new_loop
         (PeerIdentity("default", CLIENT.member, protocol=0), SECRET, ConfigurationError),
     ],
 )
-def test_a_refused_dialer_reports_the_error_and_waits(
-    new_loop: Loop, identity: PeerIdentity, secret: bytes, error: type[Exception]
+async def test_a_refused_dialer_reports_the_error_and_waits(
+    identity: PeerIdentity, secret: bytes, error: type[Exception]
 ) -> None:
-    async def main() -> None:
-        failures: list[Exception] = []
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            dialer = Dialer(identity, secret, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
-            dialer.dial(await listener.start("127.0.0.1", 0))
-            await until(lambda: bool(failures))
-            assert isinstance(failures[0], error)
-            await asyncio.sleep(0.2)  # many times _RECONNECT_MAX_S
-            assert len(failures) == 1
-            assert listener.refused == 1
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
+    failures: list[Exception] = []
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        dialer = Dialer(identity, secret, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
+        dialer.dial(await listener.start("127.0.0.1", 0))
+        await until(lambda: bool(failures))
+        assert isinstance(failures[0], error)
+        await asyncio.sleep(0.2)  # many times _RECONNECT_MAX_S
+        assert len(failures) == 1
+        assert listener.refused == 1
+        dialer.close()
+        await dialer.wait_closed()
 
 
-def test_a_refused_dialer_retries(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_refused_dialer_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_REFUSED_RETRY_S", 0.02)
-
-    async def main() -> None:
-        failures: list[Exception] = []
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            dialer = Dialer(CLIENT, b"w" * 32, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
-            dialer.dial(await listener.start("127.0.0.1", 0))
-            await until(lambda: len(failures) >= 3)
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
+    failures: list[Exception] = []
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        dialer = Dialer(CLIENT, b"w" * 32, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
+        dialer.dial(await listener.start("127.0.0.1", 0))
+        await until(lambda: len(failures) >= 3)
+        dialer.close()
+        await dialer.wait_closed()
 
 
 @pytest.mark.parametrize("address", [Address("127.0.0.1", 70000), Address("x" * 70 + ".example", 1)])
-def test_invalid_addresses_are_reported(new_loop: Loop, address: Address) -> None:
-    async def main() -> None:
-        failures: list[Exception] = []
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
-        dialer.dial(address)
-        await until(lambda: bool(failures))
-        assert isinstance(failures[0], ConfigurationError)
-        dialer.close()
-        await dialer.wait_closed()
-
-    run(new_loop, main())
+async def test_invalid_addresses_are_reported(address: Address) -> None:
+    failures: list[Exception] = []
+    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
+    dialer.dial(address)
+    await until(lambda: bool(failures))
+    assert isinstance(failures[0], ConfigurationError)
+    dialer.close()
+    await dialer.wait_closed()
 
 
-def test_a_listener_that_never_answers_is_dialed_again_after_a_timeout(
-    new_loop: Loop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+async def test_a_listener_that_never_answers_is_dialed_again_after_a_timeout(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.02)
+    caplog.set_level(logging.WARNING)
+    greeted = 0
 
-    async def main() -> None:
-        greeted = 0
+    async def mute(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal greeted
+        greeted += 1
+        await reader.read()
+        writer.close()
 
-        async def mute(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            nonlocal greeted
-            greeted += 1
-            await reader.read()
-            writer.close()
-
-        server = await asyncio.start_server(mute, "127.0.0.1", 0)
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder())
-        dialer.dial(Address(*server.sockets[0].getsockname()))
-        await until(lambda: greeted >= 3)
-        dialer.close()
-        await dialer.wait_closed()
-        server.close()
-        await server.wait_closed()
-
-    with caplog.at_level(logging.WARNING):
-        run(new_loop, main())
+    server = await asyncio.start_server(mute, "127.0.0.1", 0)
+    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder())
+    dialer.dial(Address(*server.sockets[0].getsockname()))
+    await until(lambda: greeted >= 3)
+    dialer.close()
+    await dialer.wait_closed()
+    server.close()
+    await server.wait_closed()
     # The same failure again and again is one warning.
     assert caplog.text.count("did not finish within 0.02 s") == 1
 
 
-def test_close_during_a_dial_leaves_no_connection(new_loop: Loop) -> None:
+async def test_close_during_a_dial_leaves_no_connection() -> None:
     """Close after each number of turns of the loop that a dial may take."""
-
-    async def attempt(turns: int) -> None:
+    for turns in range(40):
         server, client = Recorder(), Recorder()
         async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server) as listener:
             dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client)
@@ -271,9 +217,6 @@ def test_close_during_a_dial_leaves_no_connection(new_loop: Loop) -> None:
             assert dialer.connection is None
             assert len(client.ended) == len(client.connections)
         assert len(server.ended) == len(server.connections)
-
-    for turns in range(40):
-        run(new_loop, attempt(turns))
     gc.collect()  # Connections that are left open warn here, not in a later test.
 
 

@@ -16,7 +16,7 @@ from concoord_ray.net import connection, peers
 from concoord_ray.net.frames import frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, RefusalReason
 from concoord_ray.net.peers import Listener
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Pair, Recorder, Stranger, run, until
+from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Pair, Recorder, Stranger, run, until
 
 HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
 
@@ -33,142 +33,110 @@ HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
         pytest.param(HELLO + frame(msgspec.msgpack.encode(["concoord.proof", b"p" * 32])), RefusalReason.UNAUTHORIZED),
     ],
 )
-def test_connections_that_fail_the_handshake_are_closed_and_counted(
-    new_loop: Loop, says: bytes, refusal: RefusalReason
-) -> None:
-    async def main() -> None:
-        recorder = Recorder()
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
-            stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
-            stranger.say(says)
-            await stranger.hear_end()
-            await until(lambda: listener.stats.unauthenticated == 0)
-            assert listener.stats.refused_by_reason == {refusal: 1}
-            assert (listener.refused, listener.stats.accepted) == (1, 0)
-        assert recorder.connections == []
-        assert recorder.ended == []
-
-    run(new_loop, main())
+async def test_connections_that_fail_the_handshake_are_closed_and_counted(says: bytes, refusal: RefusalReason) -> None:
+    recorder = Recorder()
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
+        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger.say(says)
+        await stranger.hear_end()
+        await until(lambda: listener.stats.unauthenticated == 0)
+        assert listener.stats.refused_by_reason == {refusal: 1}
+        assert (listener.refused, listener.stats.accepted) == (1, 0)
+    assert recorder.connections == []
+    assert recorder.ended == []
 
 
-def test_connections_that_end_during_the_handshake_are_counted(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
-            stranger.say(HELLO[:20])
-            await stranger.leave()
-            await until(lambda: listener.refused == 1)
-            assert listener.stats.refused_by_reason == {RefusalReason.LEFT: 1}
-
-    run(new_loop, main())
+async def test_connections_that_end_during_the_handshake_are_counted() -> None:
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger.say(HELLO[:20])
+        await stranger.leave()
+        await until(lambda: listener.refused == 1)
+        assert listener.stats.refused_by_reason == {RefusalReason.LEFT: 1}
 
 
 @pytest.mark.parametrize("says", [b"", HELLO[:7], HELLO])
-def test_a_slow_handshake_times_out_in_any_state(new_loop: Loop, monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
+async def test_a_slow_handshake_times_out_in_any_state(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.05)
-
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
-            stranger.say(says)
-            await stranger.hear_end()
-            assert listener.stats.refused_by_reason == {RefusalReason.TIMEOUT: 1}
-            assert listener.stats.unauthenticated == 0
-
-    run(new_loop, main())
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger.say(says)
+        await stranger.hear_end()
+        assert listener.stats.refused_by_reason == {RefusalReason.TIMEOUT: 1}
+        assert listener.stats.unauthenticated == 0
 
 
-def test_a_handshake_may_arrive_byte_by_byte(new_loop: Loop) -> None:
-    async def main() -> None:
-        recorder = Recorder()
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
-            stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
-            handshake = ConnectorHandshake(CLIENT, SECRET)
-            for byte in frame(handshake.start()):
-                stranger.say(bytes([byte]))
-                await asyncio.sleep(0)
-            proof = handshake.receive(await stranger.hear_frame()).reply
-            assert proof is not None
-            # The first frame of the upper layer may come in one read with the proof.
-            stranger.say(frame(proof) + frame(b"early"))
-            await until(lambda: recorder.payloads == [b"early"])
-            assert recorder.connections[0].peer == CLIENT
-            assert not recorder.connections[0].dialed
-            await stranger.leave()
-
-    run(new_loop, main())
+async def test_a_handshake_may_arrive_byte_by_byte() -> None:
+    recorder = Recorder()
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
+        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        handshake = ConnectorHandshake(CLIENT, SECRET)
+        for byte in frame(handshake.start()):
+            stranger.say(bytes([byte]))
+            await asyncio.sleep(0)
+        proof = handshake.receive(await stranger.hear_frame()).reply
+        assert proof is not None
+        # The first frame of the upper layer may come in one read with the proof.
+        stranger.say(frame(proof) + frame(b"early"))
+        await until(lambda: recorder.payloads == [b"early"])
+        assert recorder.connections[0].peer == CLIENT
+        assert not recorder.connections[0].dialed
+        await stranger.leave()
 
 
-def test_unauthenticated_connections_are_limited(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
     monkeypatch.setattr(peers, "_PATIENCE_S", 60.0)
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 600.0)
-
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            address = await listener.start("127.0.0.1", 0)
-            patient = [await Stranger.to(address), await Stranger.to(address)]
-            await until(lambda: listener.stats.unauthenticated == 2)
-            one_more = await Stranger.to(address)
-            assert await one_more.hear_end() == b""
-            assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
-            for stranger in patient:
-                await stranger.leave()
-            await until(lambda: listener.stats.unauthenticated == 0)
-            welcome_again = await Stranger.to(address)
-            welcome_again.say(HELLO)
-            assert await welcome_again.hear_frame()
-            await welcome_again.leave()
-
-    run(new_loop, main())
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        address = await listener.start("127.0.0.1", 0)
+        patient = [await Stranger.to(address), await Stranger.to(address)]
+        await until(lambda: listener.stats.unauthenticated == 2)
+        one_more = await Stranger.to(address)
+        assert await one_more.hear_end() == b""
+        assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
+        for stranger in patient:
+            await stranger.leave()
+        await until(lambda: listener.stats.unauthenticated == 0)
+        welcome_again = await Stranger.to(address)
+        welcome_again.say(HELLO)
+        assert await welcome_again.hear_frame()
+        await welcome_again.leave()
 
 
-def test_silent_connections_make_room_for_new_ones(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
     monkeypatch.setattr(peers, "_PATIENCE_S", 0.1)
-
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            address = await listener.start("127.0.0.1", 0)
-            silent = [await Stranger.to(address), await Stranger.to(address)]
-            await until(lambda: listener.stats.unauthenticated == 2)
-            await asyncio.sleep(0.2)  # The time that each has in any case.
-            one_more = await Stranger.to(address)
-            one_more.say(HELLO)
-            assert await one_more.hear_frame()
-            assert await silent[0].hear_end() == b""
-            assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
-            for stranger in (silent[1], one_more):
-                await stranger.leave()
-
-    run(new_loop, main())
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        address = await listener.start("127.0.0.1", 0)
+        silent = [await Stranger.to(address), await Stranger.to(address)]
+        await until(lambda: listener.stats.unauthenticated == 2)
+        await asyncio.sleep(0.2)  # The time that each has in any case.
+        one_more = await Stranger.to(address)
+        one_more.say(HELLO)
+        assert await one_more.hear_frame()
+        assert await silent[0].hear_end() == b""
+        assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
+        for stranger in (silent[1], one_more):
+            await stranger.leave()
 
 
-def test_authenticated_connections_do_not_count_for_the_limit(new_loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_authenticated_connections_do_not_count_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 1)
-
-    async def main() -> None:
-        async with Pair() as pair:
-            assert pair.listener.stats.unauthenticated == 0
-            assert (pair.listener.stats.accepted, pair.listener.stats.open) == (1, 1)
-        assert pair.listener.stats.open == 0
-
-    run(new_loop, main())
+    async with Pair() as pair:
+        assert pair.listener.stats.unauthenticated == 0
+        assert (pair.listener.stats.accepted, pair.listener.stats.open) == (1, 1)
+    assert pair.listener.stats.open == 0
 
 
-def test_refusals_are_logged_at_most_once_a_second_with_counts(
-    new_loop: Loop, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            address = await listener.start("127.0.0.1", 0)
-            for number in range(20):
-                stranger = await Stranger.to(address)
-                stranger.say(b"\xff" * 4)
-                await stranger.hear_end()
-                await until(lambda number=number: listener.refused == number + 1)  # type: ignore[misc]
-
-    run(new_loop, main())
+async def test_refusals_are_logged_at_most_once_a_second_with_counts(caplog: pytest.LogCaptureFixture) -> None:
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        address = await listener.start("127.0.0.1", 0)
+        for number in range(20):
+            stranger = await Stranger.to(address)
+            stranger.say(b"\xff" * 4)
+            await stranger.hear_end()
+            await until(lambda number=number: listener.refused == number + 1)  # type: ignore[misc]
     lines = [record.getMessage() for record in caplog.records if "refused" in record.getMessage()]
     assert sum(int(line.split()[1]) for line in lines) == 20
     assert "1 x malformed; the latest from 127.0.0.1:" in lines[0]
@@ -176,41 +144,32 @@ def test_refusals_are_logged_at_most_once_a_second_with_counts(
     assert len(lines) < 20
 
 
-def test_an_address_in_use_is_a_configuration_error(new_loop: Loop) -> None:
-    async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)) as taken:
-            port = taken.getsockname()[1]
-            listener = Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder())
-            with pytest.raises(ConfigurationError, match=f"cannot listen on 127.0.0.1:{port}.*free port"):
-                await listener.start("127.0.0.1", port)
-            await listener.close()
-
-    run(new_loop, main())
+async def test_an_address_in_use_is_a_configuration_error() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        listener = Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder())
+        with pytest.raises(ConfigurationError, match=f"cannot listen on 127.0.0.1:{port}.*free port"):
+            await listener.start("127.0.0.1", port)
+        await listener.close()
 
 
-def test_a_port_out_of_range_is_a_configuration_error(new_loop: Loop) -> None:
-    async def main() -> None:
-        with pytest.raises(ConfigurationError, match="port 70000 is not between"):
-            await Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()).start("127.0.0.1", 70000)
-
-    run(new_loop, main())
+async def test_a_port_out_of_range_is_a_configuration_error() -> None:
+    with pytest.raises(ConfigurationError, match="port 70000 is not between"):
+        await Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()).start("127.0.0.1", 70000)
 
 
-def test_a_port_can_be_reused_as_soon_as_its_listener_has_closed(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair() as pair:
-            address = pair.listener.address
-        assert address is not None
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            assert await listener.start(*address) == address
-            with pytest.raises(ConfigurationError, match="already bound"):
-                await listener.start("127.0.0.1", 0)
-
-    run(new_loop, main())
+async def test_a_port_can_be_reused_as_soon_as_its_listener_has_closed() -> None:
+    async with Pair() as pair:
+        address = pair.listener.address
+    assert address is not None
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        assert await listener.start(*address) == address
+        with pytest.raises(ConfigurationError, match="already bound"):
+            await listener.start("127.0.0.1", 0)
 
 
-def test_accepting_is_retried_after_running_out_of_file_descriptors(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_accepting_is_retried_after_running_out_of_file_descriptors(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     accept, failures = socket.socket.accept, 0
 
@@ -223,28 +182,21 @@ def test_accepting_is_retried_after_running_out_of_file_descriptors(
 
     monkeypatch.setattr(socket.socket, "accept", failing_accept)
     monkeypatch.setattr(peers, "_ACCEPT_PAUSE_S", 0.01)
-
-    async def main() -> None:
-        async with Pair() as pair:
-            assert pair.listener.stats.accepted == 1
-
-    run(new_loop, main())
+    async with Pair() as pair:
+        assert pair.listener.stats.accepted == 1
     assert caplog.text.count("Too many open files; trying again") == 2
 
 
-def test_close_ends_all_connections(new_loop: Loop) -> None:
-    async def main() -> None:
-        pair = Pair()
-        async with pair:
-            assert pair.listener.address is not None
-            stranger = await Stranger.to(pair.listener.address)
-            await until(lambda: pair.listener.stats.unauthenticated == 1)
-            await pair.listener.close()
-            await stranger.hear_end()
-            assert [error for _, error in pair.server.ended] == [None]
-            await until(lambda: len(pair.client.ended) == 1)
-
-    run(new_loop, main())
+async def test_close_ends_all_connections() -> None:
+    pair = Pair()
+    async with pair:
+        assert pair.listener.address is not None
+        stranger = await Stranger.to(pair.listener.address)
+        await until(lambda: pair.listener.stats.unauthenticated == 1)
+        await pair.listener.close()
+        await stranger.hear_end()
+        assert [error for _, error in pair.server.ended] == [None]
+        await until(lambda: len(pair.client.ended) == 1)
 
 
 @given(st.lists(st.binary(min_size=1, max_size=200), min_size=1, max_size=4))

@@ -10,7 +10,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
-from tests.net.ends import REPLICA, SECRET, Loop, run
+from tests.net.ends import REPLICA, SECRET
 
 
 class Line:
@@ -80,22 +80,18 @@ def test_dialed_peers_are_never_refused() -> None:
     assert peers._clients == 0
 
 
-def test_closing_links_accept_no_new_targets(new_loop: Loop) -> None:
+async def test_closing_links_accept_no_new_targets() -> None:
     """A member that is leaving may still hear of new members."""
-
-    async def main() -> None:
-        peers = Peers(REPLICA, SECRET, Config(), Recorder())
-        first = [Target(Member(Role.ACCEPTOR, 0, 1), Address("127.0.0.1", 1))]
-        peers.aim(Role.ACCEPTOR, first)
-        await asyncio.sleep(0)
-        closing = asyncio.ensure_future(peers.close())
-        await asyncio.sleep(0)
-        peers.aim(Role.ACCEPTOR, [*first, Target(Member(Role.ACCEPTOR, 1, 1), Address("127.0.0.1", 1))])
-        assert not closing.done()
-        await closing
-        assert [member.index for member in peers.targets(Role.ACCEPTOR)] == [0]
-
-    run(new_loop, main())
+    peers = Peers(REPLICA, SECRET, Config(), Recorder())
+    first = [Target(Member(Role.ACCEPTOR, 0, 1), Address("127.0.0.1", 1))]
+    peers.aim(Role.ACCEPTOR, first)
+    await asyncio.sleep(0)
+    closing = asyncio.ensure_future(peers.close())
+    await asyncio.sleep(0)
+    peers.aim(Role.ACCEPTOR, [*first, Target(Member(Role.ACCEPTOR, 1, 1), Address("127.0.0.1", 1))])
+    assert not closing.done()
+    await closing
+    assert [member.index for member in peers.targets(Role.ACCEPTOR)] == [0]
 
 
 def test_a_peer_that_dials_again_replaces_its_earlier_connection() -> None:

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from concoord_ray.net.sockets import tune
-from tests.net.ends import Loop, Pair, run
+from tests.net.ends import Pair
 
 
 def is_tuned(sock: socket.socket) -> bool:
@@ -36,10 +36,7 @@ def test_a_transport_without_tcp_is_left_alone() -> None:
     tune(asyncio.Transport())
 
 
-def test_both_ends_of_a_connection_are_tuned(new_loop: Loop) -> None:
-    async def main() -> None:
-        async with Pair() as pair:
-            for connection in pair.server.connections + pair.client.connections:
-                assert is_tuned(connection._transport.get_extra_info("socket"))
-
-    run(new_loop, main())
+async def test_both_ends_of_a_connection_are_tuned() -> None:
+    async with Pair() as pair:
+        for connection in pair.server.connections + pair.client.connections:
+            assert is_tuned(connection._transport.get_extra_info("socket"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,17 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, handshake, peers, probe
 from concoord_ray.net.handshake import Address, RefusalReason
 from concoord_ray.net.peers import Dialer, Listener
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Loop, Recorder, Stranger, run, until
+from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Recorder, Stranger, until
 from tests.support.certificates import use
+
+Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
+
+
+@pytest.fixture
+def contexts(monkeypatch: pytest.MonkeyPatch, certificates: Path) -> Contexts | None:
+    """The listener's context and the dialer's."""
+    use(monkeypatch, certificates)
+    return handshake.from_environment()
 
 
 def test_without_rays_variable_there_is_no_tls(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,59 +49,43 @@ def test_errors_name_missing_and_invalid_certificate_files(
         handshake.from_environment()
 
 
-def test_frames_go_both_ways_over_tls(new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path) -> None:
-    use(monkeypatch, certificates)
-    contexts = handshake.from_environment()
-    assert contexts is not None
+async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
+    client = Recorder()
+    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, tls=contexts[1])
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(echo=True), tls=contexts[0]) as listener:
+        dialer.dial(await listener.start("127.0.0.1", 0))
+        await until(lambda: dialer.connection is not None)
+        (connection,) = client.connections
+        sent = [b"small", b"L" * (2 << 20), b"small again"]
+        for payload in sent:
+            connection.send(payload)
+        await until(lambda: len(client.payloads) == len(sent))
+        assert client.payloads == sent
+        assert handshake.channel_binding(connection._transport)
+        dialer.close()
+        await dialer.wait_closed()
+        assert client.ended == [(connection, None)]
 
-    async def main() -> None:
-        client = Recorder()
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, tls=contexts[1])
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(echo=True), tls=contexts[0]) as listener:
-            dialer.dial(await listener.start("127.0.0.1", 0))
-            await until(lambda: dialer.connection is not None)
-            (connection,) = client.connections
-            sent = [b"small", b"L" * (2 << 20), b"small again"]
-            for payload in sent:
-                connection.send(payload)
-            await until(lambda: len(client.payloads) == len(sent))
-            assert client.payloads == sent
-            assert handshake.channel_binding(connection._transport)
+
+async def test_every_tls_connection_has_its_own_binding(contexts: Contexts) -> None:
+    server, client = Recorder(), Recorder()
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server, tls=contexts[0]) as listener:
+        address = await listener.start("127.0.0.1", 0)
+        dialers = [Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, tls=contexts[1]) for _ in range(3)]
+        for dialer in dialers:
+            dialer.dial(address)
+        await until(lambda: len(client.connections) == len(server.connections) == 3)
+        ours = {handshake.channel_binding(connection._transport) for connection in client.connections}
+        theirs = {handshake.channel_binding(connection._transport) for connection in server.connections}
+        assert ours == theirs
+        assert len(ours) == 3
+        for dialer in dialers:
             dialer.close()
             await dialer.wait_closed()
-            assert client.ended == [(connection, None)]
-
-    run(new_loop, main())
 
 
-def test_every_tls_connection_has_its_own_binding(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path
-) -> None:
-    use(monkeypatch, certificates)
-    contexts = handshake.from_environment()
-    assert contexts is not None
-
-    async def main() -> None:
-        server, client = Recorder(), Recorder()
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server, tls=contexts[0]) as listener:
-            address = await listener.start("127.0.0.1", 0)
-            dialers = [Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, tls=contexts[1]) for _ in range(3)]
-            for dialer in dialers:
-                dialer.dial(address)
-            await until(lambda: len(client.connections) == len(server.connections) == 3)
-            ours = {handshake.channel_binding(connection._transport) for connection in client.connections}
-            theirs = {handshake.channel_binding(connection._transport) for connection in server.connections}
-            assert ours == theirs
-            assert len(ours) == 3
-            for dialer in dialers:
-                dialer.close()
-                await dialer.wait_closed()
-
-    run(new_loop, main())
-
-
-def test_a_certificate_of_another_ca_is_refused(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path, foreign_certificates: Path
+async def test_a_certificate_of_another_ca_is_refused(
+    monkeypatch: pytest.MonkeyPatch, certificates: Path, foreign_certificates: Path
 ) -> None:
     use(monkeypatch, certificates)
     ours = handshake.from_environment()
@@ -99,103 +93,68 @@ def test_a_certificate_of_another_ca_is_refused(
     theirs = handshake.from_environment()
     assert ours is not None
     assert theirs is not None
-
-    async def main() -> None:
-        failures: list[Exception] = []
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=ours[0]) as listener:
-            dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=theirs[1])
-            dialer.dial(await listener.start("127.0.0.1", 0))
-            await until(lambda: bool(failures))
-            assert isinstance(failures[0], ConfigurationError)
-            assert "use certificates of one CA" in str(failures[0])
-            await until(lambda: listener.refused == 1)
-            assert listener.stats.refused_by_reason == {RefusalReason.TLS: 1}
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
+    failures: list[Exception] = []
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=ours[0]) as listener:
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=theirs[1])
+        dialer.dial(await listener.start("127.0.0.1", 0))
+        await until(lambda: bool(failures))
+        assert isinstance(failures[0], ConfigurationError)
+        assert "use certificates of one CA" in str(failures[0])
+        await until(lambda: listener.refused == 1)
+        assert listener.stats.refused_by_reason == {RefusalReason.TLS: 1}
+        dialer.close()
+        await dialer.wait_closed()
 
 
-def test_a_dialer_without_a_certificate_is_refused(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path
+async def test_a_dialer_without_a_certificate_is_refused(contexts: Contexts, certificates: Path) -> None:
+    bare = type(contexts[1])(contexts[1].protocol)
+    bare.check_hostname = False
+    bare.load_verify_locations(certificates / "ca.pem")
+    failures: list[Exception] = []
+    server = Recorder()
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server, tls=contexts[0]) as listener:
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=bare)
+        dialer.dial(await listener.start("127.0.0.1", 0))
+        await until(lambda: listener.refused >= 1)
+        assert listener.stats.refused_by_reason[RefusalReason.TLS] >= 1
+        assert server.connections == []
+        dialer.close()
+        await dialer.wait_closed()
+
+
+async def test_connections_without_tls_are_refused_by_a_tls_port(
+    contexts: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    use(monkeypatch, certificates)
-    contexts = handshake.from_environment()
-    assert contexts is not None
-
-    async def main() -> None:
-        bare = type(contexts[1])(contexts[1].protocol)
-        bare.check_hostname = False
-        bare.load_verify_locations(certificates / "ca.pem")
-        failures: list[Exception] = []
-        server = Recorder()
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server, tls=contexts[0]) as listener:
-            dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=bare)
-            dialer.dial(await listener.start("127.0.0.1", 0))
-            await until(lambda: listener.refused >= 1)
-            assert listener.stats.refused_by_reason[RefusalReason.TLS] >= 1
-            assert server.connections == []
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
-
-
-def test_connections_without_tls_are_refused_by_a_tls_port(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path
-) -> None:
-    use(monkeypatch, certificates)
-    contexts = handshake.from_environment()
-    assert contexts is not None
-
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(peers, "HANDSHAKE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(peers, "_PATIENCE_S", 0.01)
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
-
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
-            address = await listener.start("127.0.0.1", 0)
-            garbage, mute, one_more = [await Stranger.to(address) for _ in range(3)]
-            garbage.say(b"\x00" * 64)
-            for stranger in (garbage, mute, one_more):
-                await stranger.hear_end()
-            await until(lambda: listener.refused == 3)
-            assert listener.stats.unauthenticated == 0
-            # Connections count from the accept on, before TLS.
-            assert listener.stats.refused_by_reason[RefusalReason.CROWDED] == 1
-
-    run(new_loop, main())
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
+        address = await listener.start("127.0.0.1", 0)
+        garbage, mute, one_more = [await Stranger.to(address) for _ in range(3)]
+        garbage.say(b"\x00" * 64)
+        for stranger in (garbage, mute, one_more):
+            await stranger.hear_end()
+        await until(lambda: listener.refused == 3)
+        assert listener.stats.unauthenticated == 0
+        # Connections count from the accept on, before TLS.
+        assert listener.stats.refused_by_reason[RefusalReason.CROWDED] == 1
 
 
-def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
-    new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path, caplog: pytest.LogCaptureFixture
+async def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
+    contexts: Contexts, caplog: pytest.LogCaptureFixture
 ) -> None:
-    use(monkeypatch, certificates)
-    contexts = handshake.from_environment()
-    assert contexts is not None
-
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-            dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[1])
-            dialer.dial(Address("127.0.0.1", (await listener.start("127.0.0.1", 0)).port))
-            await until(lambda: listener.refused >= 1)
-            dialer.close()
-            await dialer.wait_closed()
-
-    run(new_loop, main())
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[1])
+        dialer.dial(Address("127.0.0.1", (await listener.start("127.0.0.1", 0)).port))
+        await until(lambda: listener.refused >= 1)
+        dialer.close()
+        await dialer.wait_closed()
     assert "It looks like TLS: set Ray's RAY_USE_TLS alike" in caplog.text
 
 
-def test_a_member_answers_a_probe_over_tls(new_loop: Loop, monkeypatch: pytest.MonkeyPatch, certificates: Path) -> None:
-    use(monkeypatch, certificates)
-    contexts = handshake.from_environment()
-    assert contexts is not None
-
-    async def main() -> None:
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
-            address = await listener.start("127.0.0.1", 0)
-            assert await asyncio.to_thread(probe.is_member, address, REPLICA.ensemble, 20.0)
-            assert not await asyncio.to_thread(probe.is_member, address, "another", 20.0)
-
-    run(new_loop, main())
+async def test_a_member_answers_a_probe_over_tls(contexts: Contexts) -> None:
+    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
+        address = await listener.start("127.0.0.1", 0)
+        assert await asyncio.to_thread(probe.is_member, address, REPLICA.ensemble, 20.0)
+        assert not await asyncio.to_thread(probe.is_member, address, "another", 20.0)

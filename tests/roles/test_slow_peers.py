@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -221,35 +220,32 @@ def test_heartbeats_and_pings_are_urgent_and_values_are_not() -> None:
 # Requests to the leader.
 
 
-def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        client = LeaderClient(boot(Role.CLIENT), None, NoDiscovery())
+async def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = LeaderClient(boot(Role.CLIENT), None, NoDiscovery())
 
-        def submit(*seqs: int) -> None:
-            for seq in seqs:
-                client.requests.submit(Request(Entry(7, seq, (), b"")), 0.0)
-            client.perform()
+    def submit(*seqs: int) -> None:
+        for seq in seqs:
+            client.requests.submit(Request(Entry(7, seq, (), b"")), 0.0)
+        client.perform()
 
-        peers = FakePeers()
-        monkeypatch.setattr(client.participant.peers, "has_room", peers.has_room)
-        monkeypatch.setattr(client.participant.peers, "when_room", peers.when_room)
-        client.connected(LEADER)
-        client.receive(LEADER, [Leading()])
-        peers.crowded.add(LEADER)
-        submit(0, 1, 2)
-        assert sent == []
-        peers.crowded.clear()
-        peers.wanted[LEADER]()
-        assert [message.entry.seq for _, message in sent if isinstance(message, Request)] == [0, 1, 2]
-        # Messages held for a former leader go to the next one.
-        peers.crowded.add(LEADER)
-        submit(3)
-        other = Member(Role.REPLICA, 1, 18)
-        sent.clear()
-        client.connected(other)
-        client.receive(other, [Leading()])
-        assert [(to, message.entry.seq) for to, message in sent if isinstance(message, Request)] == [
-            (other, seq) for seq in range(4)
-        ]
-
-    asyncio.run(main())
+    peers = FakePeers()
+    monkeypatch.setattr(client.participant.peers, "has_room", peers.has_room)
+    monkeypatch.setattr(client.participant.peers, "when_room", peers.when_room)
+    client.connected(LEADER)
+    client.receive(LEADER, [Leading()])
+    peers.crowded.add(LEADER)
+    submit(0, 1, 2)
+    assert sent == []
+    peers.crowded.clear()
+    peers.wanted[LEADER]()
+    assert [message.entry.seq for _, message in sent if isinstance(message, Request)] == [0, 1, 2]
+    # Messages held for a former leader go to the next one.
+    peers.crowded.add(LEADER)
+    submit(3)
+    other = Member(Role.REPLICA, 1, 18)
+    sent.clear()
+    client.connected(other)
+    client.receive(other, [Leading()])
+    assert [(to, message.entry.seq) for to, message in sent if isinstance(message, Request)] == [
+        (other, seq) for seq in range(4)
+    ]

@@ -44,7 +44,6 @@ class End(asyncio.Transport):
         self._buffer_bytes = 0
         self._is_pushing_back = False
         self._is_closing = False
-        self._is_reading = True
         self._is_read_due = False
         #: Bytes sent, and not read by the peer.
         self._unread_bytes = 0
@@ -77,13 +76,6 @@ class End(asyncio.Transport):
         if self._buffer_bytes > _HIGH_WATER_BYTES and not self._is_pushing_back:
             self._is_pushing_back = True
             self._protocol.pause_writing()
-
-    def pause_reading(self) -> None:
-        self._is_reading = False
-
-    def resume_reading(self) -> None:
-        self._is_reading = True
-        self._read_soon()
 
     def close(self) -> None:
         """Close after everything written has left."""
@@ -179,7 +171,7 @@ class End(asyncio.Transport):
         if self.is_over:
             return
         self._inbox.append(item)
-        if self._is_reading and self._protocol is not None and not self._is_read_due:
+        if self._protocol is not None and not self._is_read_due:
             self._is_read_due = True
             self.process.arrive(self._read)
 
@@ -191,7 +183,7 @@ class End(asyncio.Transport):
     def _read(self) -> None:
         """Read all data that have arrived."""
         self._is_read_due = False
-        if self.is_over or not self._is_reading or not self._inbox:
+        if self.is_over or not self._inbox:
             return
         parts = []
         while self._inbox and isinstance(self._inbox[0], bytes):
