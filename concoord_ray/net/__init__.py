@@ -14,6 +14,6 @@ Delivery is not guaranteed: what was in flight when a connection ended may or ma
 the layers above. After the handshake nothing in this package decodes or unpickles a payload.
 
 A handshake fails with ConfigurationError on both sides if versions or ensembles differ, and with Unauthorized if the
-secrets do. A listener counts refusals by reason (``Listener.stats``) and logs them at most once a second. A dialer
-reports these two errors to its ``failed`` callback, and waits ``peers._REFUSED_RETRY_S`` before it dials again.
+secrets do. A listener logs its refusals at most once a second, with counts. A dialer keeps either error in
+``Dialer.refusal``, and waits ``peers._REFUSED_RETRY_S`` before it dials again.
 """

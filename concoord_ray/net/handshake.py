@@ -216,8 +216,6 @@ class WrongMember(ConcoordError):
 
     def __init__(self, expected: Member, got: Member) -> None:
         super().__init__(f"dialed {expected}, but {got} answered: ask the directory where {expected} is now.")
-        self.expected = expected
-        self.got = got
 
 
 class OtherVersion(ConfigurationError):

@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
-import msgspec
 from typing_extensions import override
 
 from concoord_ray.config import Config
@@ -40,15 +39,13 @@ from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import (
     Address,
     ConnectorHandshake,
-    Handshake,
     ListenerHandshake,
     PeerIdentity,
     RefusalReason,
-    WrongMember,
     checked_port,
     checked_secret,
 )
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, bind_to
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, bind
 from concoord_ray.paxos.messages import Member, Role
 
 logger = logging.getLogger(__name__)
@@ -60,10 +57,10 @@ class Backoff:
     The delays grow exponentially, with jitter so that many processes do not retry in step.
     """
 
-    def __init__(self, min_s: float, max_s: float, source: random.Random | None = None) -> None:
+    def __init__(self, min_s: float, max_s: float) -> None:
         self._min_s = min_s
         self._max_s = max(min_s, max_s)
-        self._source = source or random.Random()
+        self._source = random.Random()
         self._ceiling_s = min_s
 
     def next_s(self) -> float:
@@ -84,11 +81,7 @@ _REFUSED_RETRY_S = 10.0
 
 
 class Dialer:
-    """One connection, dialed again whenever it is lost. For the event loop's thread only.
-
-    A dialer never looks for another address. When its ``mismatch`` or ``failed`` callback is called, its user must find
-    the new address and call ``retarget``.
-    """
+    """One connection to one address, dialed again whenever it is lost. For the event loop's thread only."""
 
     def __init__(
         self,
@@ -98,123 +91,85 @@ class Dialer:
         handler: Handler,
         expected: Member | None = None,
         *,
-        mismatch: Callable[[Member, Member], None] | None = None,
-        failed: Callable[[Exception], None] | None = None,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         """``expected`` is the member that must answer (None: any peer with the secret).
 
-        ``mismatch(expected, got)`` is called if a different member answers. ``failed(error)`` is called after
-        Unauthorized or ConfigurationError; after these errors the dialer retries only every ``_REFUSED_RETRY_S``.
         ``tls`` is the client context of ``handshake.from_environment()``.
         """
         self.connection: Connection | None = None
         self.address: Address | None = None
-        self.expected = expected
-        #: The error with which the peer refused the last attempt; None after any other outcome.
+        #: The error with which the peer refused the last attempt; None after any other outcome. After a refusal the
+        #: dialer retries only every ``_REFUSED_RETRY_S``.
         self.refusal: ConcoordError | None = None
         self._identity = identity
         self._secret = checked_secret(secret)
         self._max_frame_bytes = max_frame_bytes
         self._handler = handler
-        self._mismatch = mismatch
-        self._failed = failed
+        self._expected = expected
         self._tls = tls
         self._task: asyncio.Task[None] | None = None
-        # Cancelled by close() and retarget(), and not finished yet.
-        self._cancelled: set[asyncio.Task[None]] = set()
-        self._connections: set[Connection] = set()
+        #: Set while no connection is open or closing.
         self._idle = asyncio.Event()
         self._idle.set()
         #: The text of the last failure. A repeat of the same failure is logged only at level DEBUG.
         self._last_failure = ""
 
     def dial(self, address: Address) -> None:
-        """Start keeping a connection to ``address``."""
-        self.retarget(address, self.expected)
-
-    def retarget(self, address: Address, expected: Member | None) -> None:
-        """Change the target: drop the present connection and dial ``expected`` at ``address`` at once.
-
-        This has no effect if the target is unchanged, so it may be called whenever the members' addresses are updated.
-        """
-        if self._task is not None and (address, expected) == (self.address, self.expected):
-            return
-        self.close()
-        self.address, self.expected = address, expected
-        self._task = asyncio.get_running_loop().create_task(self._keep_connected(address, expected))
+        """Start keeping a connection to ``address``. Call it only once: another address needs another dialer."""
+        self.address = address
+        self._task = asyncio.get_running_loop().create_task(self._keep_connected(address))
         self._task.add_done_callback(_log_crash)
 
     def close(self) -> None:
-        """Close the connection and stop dialing, until ``dial`` or ``retarget``."""
+        """Close the connection and stop dialing, for good."""
         if self._task is not None:
             self._task.cancel()
-            self._cancelled.add(self._task)
-            self._task.add_done_callback(self._cancelled.discard)
-            self._task = None
-        connection, self.connection = self.connection, None
-        if connection is not None:
-            connection.close()
+        if self.connection is not None:
+            self.connection.close()
 
     async def wait_closed(self) -> None:
-        """After ``close``, wait until every connection has ended, for at most three times ``CLOSE_TIMEOUT_S``."""
-        if self._cancelled:
-            await asyncio.wait(self._cancelled, timeout=CLOSE_TIMEOUT_S)
+        """After ``close``, wait until the connection has ended, for at most three times ``CLOSE_TIMEOUT_S``."""
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=CLOSE_TIMEOUT_S)
         try:
             await asyncio.wait_for(self._idle.wait(), 2 * CLOSE_TIMEOUT_S)
         except asyncio.TimeoutError:
             logger.warning("a connection of %s to %s did not close in time", self._identity, self.address)
 
-    async def _keep_connected(self, address: Address, expected: Member | None) -> None:
+    async def _keep_connected(self, address: Address) -> None:
         """Dial, wait until the connection is lost, pause, and dial again."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(_RECONNECT_MIN_S, _RECONNECT_MAX_S)
         while True:
-            lost = asyncio.Event()
-            outcome = await self._attempt(address, expected, lost)
-            self.refusal = outcome.error if isinstance(outcome.error, (Unauthorized, ConfigurationError)) else None
-            if outcome.connection is not None:
-                opened_s = loop.time()
-                await lost.wait()
+            error = (await self._attempt(address)).error
+            self.refusal = error if isinstance(error, (Unauthorized, ConfigurationError)) else None
+            if error is None:
+                opened_s, self._last_failure = loop.time(), ""
+                await self._idle.wait()
                 # A connection that is lost soon counts as a failed attempt.
                 if loop.time() - opened_s >= _RECONNECT_MAX_S:
                     backoff.reset()
-                delay_s = backoff.next_s()
             else:
-                delay_s = self._delay_s(address, outcome, backoff)
-            await asyncio.sleep(delay_s)
+                self._log_failure(error)
+            await asyncio.sleep(backoff.next_s() if self.refusal is None else _REFUSED_RETRY_S)
 
-    async def _attempt(self, address: Address, expected: Member | None, lost: asyncio.Event) -> HandshakeOutcome:
+    async def _attempt(self, address: Address) -> HandshakeOutcome:
         """Dial once and run the handshake."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[HandshakeOutcome] = loop.create_future()
 
         def settled(outcome: HandshakeOutcome) -> None:
-            connection = outcome.connection
-            if connection is not None:
-                self._connections.add(connection)
+            self.connection = outcome.connection
+            if self.connection is not None:
                 self._idle.clear()
-            if done.cancelled():  # closed or retargeted in the same turn of the loop
-                if connection is not None:
-                    connection.close()
-                return
-            if connection is not None:
-                self.connection = connection
-                self._last_failure = ""
-            done.set_result(outcome)
+            if not done.cancelled():
+                done.set_result(outcome)
+            elif self.connection is not None:  # The dialer was closed in the same turn of the loop.
+                self.connection.close()
 
-        def gone(connection: Connection) -> None:
-            if self.connection is connection:
-                self.connection = None
-            self._connections.discard(connection)
-            if not self._connections:
-                self._idle.set()
-            lost.set()
-
-        def make_handshake(binding: bytes) -> Handshake:
-            return ConnectorHandshake(self._identity, self._secret, expected, binding)
-
-        stranger = HandshakeTransport(make_handshake, self._max_frame_bytes, self._handler, settled, gone)
+        make_handshake = partial(ConnectorHandshake, self._identity, self._secret, self._expected)
+        stranger = HandshakeTransport(make_handshake, self._max_frame_bytes, self._handler, settled, self._gone)
         connecting = loop.create_task(self._connect(address, stranger))
         try:
             # The HandshakeTransport's timer settles `done` even while TCP or TLS are connecting.
@@ -223,11 +178,15 @@ class Dialer:
                 await connecting  # cancelling it now would close the transport
             return outcome
         except asyncio.CancelledError:
-            stranger.abandon(RefusalReason.LEFT, HandshakeFailed("the dialer was closed or retargeted."))
+            stranger.abandon(RefusalReason.LEFT, HandshakeFailed("the dialer was closed."))
             raise
         finally:
             connecting.cancel()
             await asyncio.wait([connecting])  # Its socket is closed in later turns of the loop.
+
+    def _gone(self, _: Connection) -> None:
+        self.connection = None
+        self._idle.set()
 
     async def _connect(self, address: Address, stranger: HandshakeTransport) -> None:
         timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
@@ -247,23 +206,14 @@ class Dialer:
         except ValueError as error:
             stranger.abandon(RefusalReason.LEFT, ConfigurationError(f"{address} is not an address: {error}."))
 
-    def _delay_s(self, address: Address, outcome: HandshakeOutcome, backoff: Backoff) -> float:
-        """Report a failed attempt and return the delay before the next one."""
-        error = outcome.error
+    def _log_failure(self, error: Exception) -> None:
         text = str(error)
         # Members restart all the time, so one that is unreachable or dying is no warning; a refusal has to be fixed.
-        is_reset = error is not None and isinstance(error.__cause__, ConnectionError)
-        level = logging.INFO if isinstance(error, OSError) or is_reset else logging.WARNING
-        level = logging.DEBUG if text == self._last_failure else level
+        is_away = isinstance(error, OSError) or isinstance(error.__cause__, ConnectionError)
+        level = logging.DEBUG if text == self._last_failure else logging.INFO if is_away else logging.WARNING
         self._last_failure = text
-        logger.log(level, "%s cannot connect to %s at %s: %s", self._identity, self.expected or "anyone", address, text)
-        if self.refusal is not None:
-            if self._failed is not None:
-                self._failed(self.refusal)
-            return _REFUSED_RETRY_S
-        if isinstance(error, WrongMember) and self._mismatch is not None:
-            self._mismatch(error.expected, error.got)
-        return backoff.next_s()
+        whom = self._expected or "anyone"
+        logger.log(level, "%s cannot connect to %s at %s: %s", self._identity, whom, self.address, text)
 
 
 def _log_crash(task: asyncio.Task[None]) -> None:
@@ -307,7 +257,7 @@ class Peers(Handler):
         self._max_frame_bytes = config.max_frame_bytes
         self._max_clients = config.max_client_connections
         self._handler = handler
-        self._tls: tuple[ssl.SSLContext, ssl.SSLContext] | None = handshake.from_environment()
+        self._server_tls, self._client_tls = handshake.from_environment() or (None, None)
         self._dialers: dict[Member, Dialer] = {}
         self._open: dict[Member, list[Connection]] = {}
         self._listener: Listener | None = None
@@ -320,14 +270,12 @@ class Peers(Handler):
     @property
     def has_tls(self) -> bool:
         """Whether the connections use TLS."""
-        return self._tls is not None
+        return self._client_tls is not None
 
-    async def listen(self, host: str, port: int = 0) -> Address:
-        """Accept connections, and return the address."""
-        self._listener = Listener(
-            self.identity, self._secret, self._max_frame_bytes, self, tls=self._tls[0] if self._tls else None
-        )
-        return await self._listener.start(host, port)
+    async def listen(self, host: str) -> Address:
+        """Accept connections on a free port, and return the address."""
+        self._listener = Listener(self.identity, self._secret, self._max_frame_bytes, self, tls=self._server_tls)
+        return await self._listener.start(host, 0)
 
     def aim(self, role: Role, targets: Iterable[Target]) -> None:
         """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
@@ -337,20 +285,14 @@ class Peers(Handler):
         if self._is_closing:
             return
         addresses = {target.member: target.address for target in targets}
-        for member in [member for member in self._dialers if member.role is role and member not in addresses]:
-            self._dialers.pop(member).close()
+        for member, address in self.targets(role).items():
+            if addresses.get(member) != address:
+                self._dialers.pop(member).close()
         for member, address in addresses.items():
-            dialer = self._dialers.get(member)
-            if dialer is None:
-                dialer = Dialer(
-                    self.identity,
-                    self._secret,
-                    self._max_frame_bytes,
-                    self,
-                    tls=self._tls[1] if self._tls else None,
-                )
+            if member not in self._dialers:
+                dialer = Dialer(self.identity, self._secret, self._max_frame_bytes, self, member, tls=self._client_tls)
                 self._dialers[member] = dialer
-            dialer.retarget(address, member)
+                dialer.dial(address)
 
     def targets(self, role: Role) -> dict[Member, Address]:
         """Return the members of ``role`` that this process dials, with their addresses."""
@@ -482,18 +424,8 @@ class TLSFailed(ConcoordError):
     """The TLS handshake with an unauthenticated peer failed."""
 
 
-class ListenerStats(msgspec.Struct, frozen=True):
-    """Counts since the start, and the current numbers of connections and handshakes."""
-
-    accepted: int  # handshakes that succeeded
-    refused: int  # handshakes that failed
-    refused_by_reason: dict[RefusalReason, int]
-    open: int  # connections now
-    unauthenticated: int  # handshakes in flight now
-
-
 class Listener:
-    """Accepts connections on one socket, and authenticates their peers. ``start`` opens it, ``async with`` closes it.
+    """Accepts connections on one socket, and authenticates their peers.
 
     At most ``_MAX_HANDSHAKES`` handshakes run at once, counted from the accept (TLS included), each for at most
     ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has run for ``_PATIENCE_S``;
@@ -523,48 +455,17 @@ class Listener:
         self._handshakes: dict[HandshakeTransport, float] = {}
         self._connecting: set[asyncio.Task[None]] = set()
         self._connections: set[Connection] = set()
-        self._accepted = 0
-        self._refused: Counter[RefusalReason] = Counter()
         self._log = _RefusalLog()
         self._idle = asyncio.Event()
         self._idle.set()
-
-    @property
-    def refused(self) -> int:
-        """Number of connections that failed their handshake."""
-        return sum(self._refused.values())
-
-    @property
-    def stats(self) -> ListenerStats:
-        """The current counters."""
-        return ListenerStats(
-            accepted=self._accepted,
-            refused=self.refused,
-            refused_by_reason=dict(self._refused),
-            open=len(self._connections),
-            unauthenticated=len(self._handshakes),
-        )
-
-    async def __aenter__(self) -> Listener:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
 
     async def start(self, host: str, port: int) -> Address:
         """Listen on ``host`` and ``port`` (0: any free one) and return the address with the actual port.
 
         Raises ConfigurationError if the address is not one of this machine or is taken.
         """
-        if self._socket is not None:
-            raise ConfigurationError(f"this listener is already bound to {self.address}.")
-        try:
-            self._socket = await _bind(host, checked_port(port))
-        except (OSError, ValueError) as error:
-            raise ConfigurationError(
-                f"cannot listen on {Address(host, port)}: {error}. Use an address of this node and a free port "
-                "(0 takes any)."
-            ) from error
+        self._socket = bind(host, port)
+        self._socket.setblocking(False)
         self.address = Address(*self._socket.getsockname()[:2])
         self._open(self._socket)
         logger.info("%s listens on %s", self._identity, self.address)
@@ -612,7 +513,7 @@ class Listener:
                 return
             if not self._has_room():
                 accepted.close()
-                self._count(RefusalReason.CROWDED, None, ConcoordError("too many handshakes in flight."))
+                self._log.note(RefusalReason.CROWDED, None, ConcoordError("too many handshakes in flight."))
             else:
                 self._admit(accepted)
 
@@ -635,13 +536,13 @@ class Listener:
         def settled(outcome: HandshakeOutcome) -> None:
             del self._handshakes[stranger]
             if outcome.connection is not None:
-                self._accepted += 1
                 self._connections.add(outcome.connection)
             else:
-                self._count(outcome.refusal or RefusalReason.LEFT, name, outcome.error)
+                self._log.note(outcome.refusal or RefusalReason.LEFT, name, outcome.error)
             self._note_idle()
 
-        stranger = HandshakeTransport(self._handshake, self._max_frame_bytes, self._handler, settled, self._gone)
+        make_handshake = partial(ListenerHandshake, self._identity, self._secret)
+        stranger = HandshakeTransport(make_handshake, self._max_frame_bytes, self._handler, settled, self._gone)
         self._handshakes[stranger] = asyncio.get_running_loop().time()
         self._idle.clear()
         task = asyncio.get_running_loop().create_task(self._connect(accepted, stranger))
@@ -667,9 +568,6 @@ class Listener:
             accepted.close()
             stranger.abandon(RefusalReason.TLS, TLSFailed(f"TLS: {error}"))
 
-    def _handshake(self, binding: bytes) -> Handshake:
-        return ListenerHandshake(self._identity, self._secret, binding)
-
     def _gone(self, connection: Connection) -> None:
         self._connections.discard(connection)
         self._note_idle()
@@ -677,10 +575,6 @@ class Listener:
     def _note_idle(self) -> None:
         if not self._connections and not self._handshakes:
             self._idle.set()
-
-    def _count(self, reason: RefusalReason, stranger: Address | None, error: Exception | None) -> None:
-        self._refused[reason] += 1
-        self._log.note(reason, stranger, error)
 
 
 class _RefusalLog:
@@ -718,16 +612,6 @@ class _RefusalLog:
         level = logging.INFO if set(self._pending) == {RefusalReason.LEFT} else logging.WARNING
         logger.log(level, "refused %s; the latest from %s: %s", counts, *self._latest)
         self._pending.clear()
-
-
-async def _bind(host: str, port: int) -> socket.socket:
-    """Return a listening socket for the first address of ``host`` only, so that port 0 yields a single port number."""
-    infos = await asyncio.get_running_loop().getaddrinfo(
-        host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    )
-    listening = bind_to(infos[0])
-    listening.setblocking(False)
-    return listening
 
 
 def _name(accepted: socket.socket) -> Address | None:

@@ -10,9 +10,9 @@ connection whose peer reads nothing for ``PEER_TIMEOUT_S``: back-pressure that l
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from types import ModuleType
-from typing import Any
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address, checked_port
@@ -44,26 +44,21 @@ def bind(host: str, port: int, kind: socket.SocketKind = socket.SOCK_STREAM) -> 
     A TCP socket is returned already listening. Raises ConfigurationError, with the reason.
     """
     try:
-        infos = socket.getaddrinfo(host or None, checked_port(port), type=kind, flags=socket.AI_PASSIVE)
-        return bind_to(infos[0])
+        with contextlib.ExitStack() as on_failure:
+            infos = socket.getaddrinfo(host or None, checked_port(port), type=kind, flags=socket.AI_PASSIVE)
+            family, _, protocol, _, address = infos[0]
+            bound = on_failure.enter_context(socket.socket(family, kind, protocol))
+            if kind == socket.SOCK_STREAM:
+                bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            bound.bind(address)
+            if kind == socket.SOCK_STREAM:
+                bound.listen(_BACKLOG)
+            on_failure.pop_all()
     except (OSError, ValueError) as error:
-        advice = " Ports below 1024 are for root." if isinstance(error, PermissionError) else ""
-        raise ConfigurationError(f"cannot listen on {Address(host, port)}: {error}.{advice}") from error
-
-
-def bind_to(info: tuple[Any, ...]) -> socket.socket:
-    """Return a socket bound to one result of ``getaddrinfo``. Raises OSError."""
-    family, kind, protocol, _, address = info
-    bound = socket.socket(family, kind, protocol)
-    try:
-        if kind == socket.SOCK_STREAM:
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind(address)
-        if kind == socket.SOCK_STREAM:
-            bound.listen(_BACKLOG)
-    except OSError:
-        bound.close()
-        raise
+        advice = "Use an address of this machine and a free port (0 takes any)."
+        if isinstance(error, PermissionError):
+            advice = "Ports below 1024 are for root."
+        raise ConfigurationError(f"cannot listen on {Address(host, port)}: {error}. {advice}") from error
     return bound
 
 

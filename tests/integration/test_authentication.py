@@ -111,20 +111,12 @@ async def refusal(ensemble: str, secret: bytes, member: MemberStatus) -> str:
     assert plan is not None
     assert member.address is not None
     assert member.incarnation is not None
-    settled: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-    class Opened(Silent):
-        def opened(self, connection: Connection) -> None:
-            settled.set_result("")
-
-    def failed(error: Exception) -> None:
-        settled.set_result(type(error).__name__)
-
     expected = Member(Role(member.role), member.index, member.incarnation)
-    dialer = Dialer(stranger_of(ensemble), secret, plan.config.max_frame_bytes, Opened(), expected, failed=failed)
+    dialer = Dialer(stranger_of(ensemble), secret, plan.config.max_frame_bytes, Silent(), expected)
     dialer.dial(member.address)
     try:
-        return await asyncio.wait_for(settled, 30)
+        await asyncio.to_thread(until, lambda: dialer.connection or dialer.refusal)
+        return "" if dialer.connection else type(dialer.refusal).__name__
     finally:
         dialer.close()
         await dialer.wait_closed()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from concoord_ray.net import peers
 from concoord_ray.net.connection import Connection, Handler
-from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.peers import Dialer, Listener
+from concoord_ray.net.handshake import Address, PeerIdentity, RefusalReason
+from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
 
 SECRET = b"s" * 32
@@ -115,13 +117,34 @@ async def turn() -> None:
     await asyncio.sleep(0)
 
 
+class Listener(peers.Listener):
+    """A listener for ``REPLICA`` that counts its refusals by reason. ``async with`` closes it."""
+
+    def __init__(self, handler: Handler | None = None, *, identity: PeerIdentity = REPLICA, tls: Any = None) -> None:
+        super().__init__(identity, SECRET, MAX_FRAME_BYTES, handler or Recorder(), tls=tls)
+        self.refused: Counter[RefusalReason] = Counter()
+        note = self._log.note
+
+        def count(reason: RefusalReason, *details: Any) -> None:
+            self.refused[reason] += 1
+            note(reason, *details)
+
+        vars(self._log)["note"] = count
+
+    async def __aenter__(self) -> Listener:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
 class Pair:
     """A listener and a dialer on one loop, and the handlers of both. ``async with`` connects and closes them."""
 
     def __init__(self, *, echo: bool = False) -> None:
         self.server = Recorder(echo=echo)
         self.client = Recorder()
-        self.listener = Listener(REPLICA, SECRET, MAX_FRAME_BYTES, self.server)
+        self.listener = Listener(self.server)
         self.dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, self.client, REPLICA.member)
 
     async def __aenter__(self) -> Pair:

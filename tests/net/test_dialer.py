@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
-import random
 import socket
 
 import pytest
@@ -13,9 +12,9 @@ import pytest
 from concoord_ray.errors import ConfigurationError, Unauthorized
 from concoord_ray.net import connection, peers
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.peers import Backoff, Dialer, Listener
+from concoord_ray.net.peers import Backoff, Dialer
 from concoord_ray.paxos.messages import Member, Role
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Pair, Recorder, until
+from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Pair, Recorder, until
 
 NEXT_LIFE = PeerIdentity("default", Member(Role.REPLICA, 0, 0xC0FFEE))
 
@@ -88,45 +87,20 @@ async def test_a_dialer_connects_to_a_listener_that_starts_later() -> None:
     dialer.dial(address)
     await asyncio.sleep(0.05)
     assert dialer.connection is None
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         await listener.start(*address)
         await until(lambda: dialer.connection is not None)
         dialer.close()
         await dialer.wait_closed()
 
 
-async def test_retarget_drops_the_old_connection_and_opens_the_new() -> None:
-    async with Pair() as pair:
-        moved = Listener(NEXT_LIFE, SECRET, MAX_FRAME_BYTES, Recorder())
-        address = await moved.start("127.0.0.1", 0)
-        pair.dialer.retarget(address, NEXT_LIFE.member)
-        old = pair.client.connections[0]
-        assert pair.dialer.connection is not old
-        assert not old.is_open
-        await until(lambda: pair.dialer.connection is not None)
-        assert [connection.peer for connection in pair.client.connections] == [REPLICA, NEXT_LIFE]
-        await until(lambda: len(pair.client.ended) == 1)
-        assert pair.client.ended[0] == (old, None)
-        # A repetition changes nothing.
-        pair.dialer.retarget(address, NEXT_LIFE.member)
-        assert pair.dialer.connection is pair.client.connections[1]
-        await moved.close()
-
-
-async def test_another_incarnation_than_expected_is_reported_and_never_opened() -> None:
+async def test_another_incarnation_than_expected_is_dialed_again_and_never_opened() -> None:
     server, client = Recorder(), Recorder()
-    mismatches: list[tuple[Member, Member]] = []
-    async with Listener(NEXT_LIFE, SECRET, MAX_FRAME_BYTES, server) as listener:
-        dialer = Dialer(
-            CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, mismatch=lambda *both: mismatches.append(both)
-        )
-        address = await listener.start("127.0.0.1", 0)
-        dialer.dial(address)
-        await until(lambda: len(mismatches) >= 2)
-        assert set(mismatches) == {(REPLICA.member, NEXT_LIFE.member)}
+    async with Listener(server, identity=NEXT_LIFE) as listener:
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member)
+        dialer.dial(await listener.start("127.0.0.1", 0))
+        await until(lambda: listener.refused.total() >= 2)
         assert client.connections == server.connections == []
-        dialer.retarget(address, NEXT_LIFE.member)
-        await until(lambda: dialer.connection is not None)
         dialer.close()
         await dialer.wait_closed()
 
@@ -143,37 +117,33 @@ async def test_another_incarnation_than_expected_is_reported_and_never_opened() 
 async def test_a_refused_dialer_reports_the_error_and_waits(
     identity: PeerIdentity, secret: bytes, error: type[Exception]
 ) -> None:
-    failures: list[Exception] = []
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-        dialer = Dialer(identity, secret, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
+    async with Listener() as listener:
+        dialer = Dialer(identity, secret, MAX_FRAME_BYTES, Recorder())
         dialer.dial(await listener.start("127.0.0.1", 0))
-        await until(lambda: bool(failures))
-        assert isinstance(failures[0], error)
+        await until(lambda: dialer.refusal is not None)
+        assert isinstance(dialer.refusal, error)
         await asyncio.sleep(0.2)  # many times _RECONNECT_MAX_S
-        assert len(failures) == 1
-        assert listener.refused == 1
+        assert listener.refused.total() == 1
         dialer.close()
         await dialer.wait_closed()
 
 
 async def test_a_refused_dialer_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_REFUSED_RETRY_S", 0.02)
-    failures: list[Exception] = []
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
-        dialer = Dialer(CLIENT, b"w" * 32, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
+    async with Listener() as listener:
+        dialer = Dialer(CLIENT, b"w" * 32, MAX_FRAME_BYTES, Recorder())
         dialer.dial(await listener.start("127.0.0.1", 0))
-        await until(lambda: len(failures) >= 3)
+        await until(lambda: listener.refused.total() >= 3)
         dialer.close()
         await dialer.wait_closed()
 
 
 @pytest.mark.parametrize("address", [Address("127.0.0.1", 70000), Address("x" * 70 + ".example", 1)])
 async def test_invalid_addresses_are_reported(address: Address) -> None:
-    failures: list[Exception] = []
-    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append)
+    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder())
     dialer.dial(address)
-    await until(lambda: bool(failures))
-    assert isinstance(failures[0], ConfigurationError)
+    await until(lambda: dialer.refusal is not None)
+    assert isinstance(dialer.refusal, ConfigurationError)
     dialer.close()
     await dialer.wait_closed()
 
@@ -207,7 +177,7 @@ async def test_close_during_a_dial_leaves_no_connection() -> None:
     """Close after each number of turns of the loop that a dial may take."""
     for turns in range(40):
         server, client = Recorder(), Recorder()
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server) as listener:
+        async with Listener(server) as listener:
             dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client)
             dialer.dial(await listener.start("127.0.0.1", 0))
             for _ in range(turns):
@@ -220,9 +190,8 @@ async def test_close_during_a_dial_leaves_no_connection() -> None:
     gc.collect()  # Connections that are left open warn here, not in a later test.
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_backoff_delays_grow_and_start_over_after_a_reset(seed: int) -> None:
-    backoff = Backoff(0.02, 1.0, random.Random(seed))
+def test_backoff_delays_grow_and_start_over_after_a_reset() -> None:
+    backoff = Backoff(0.02, 1.0)
     delays = [backoff.next_s() for _ in range(200)]
     assert all(0.02 <= delay <= 1.0 for delay in delays)
     assert delays[0] <= 0.04

@@ -181,7 +181,7 @@ def test_another_incarnation_than_expected_is_reported_and_gets_no_proof() -> No
     connector = ConnectorHandshake(CLIENT, SECRET, earlier)
     step = connector.receive(reply(ListenerHandshake(REPLICA, SECRET).receive(connector.start())))
     assert isinstance(step.error, WrongMember)
-    assert (step.error.expected, step.error.got) == (earlier, REPLICA.member)
+    assert f"dialed {earlier}, but {REPLICA.member} answered" in str(step.error)
     assert step.reply is None
 
 

@@ -15,8 +15,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, peers
 from concoord_ray.net.frames import frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, RefusalReason
-from concoord_ray.net.peers import Listener
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Pair, Recorder, Stranger, run, until
+from tests.net.ends import CLIENT, SECRET, Listener, Pair, Recorder, Stranger, run, until
 
 HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
 
@@ -35,40 +34,39 @@ HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
 )
 async def test_connections_that_fail_the_handshake_are_closed_and_counted(says: bytes, refusal: RefusalReason) -> None:
     recorder = Recorder()
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
+    async with Listener(recorder) as listener:
         stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
         stranger.say(says)
         await stranger.hear_end()
-        await until(lambda: listener.stats.unauthenticated == 0)
-        assert listener.stats.refused_by_reason == {refusal: 1}
-        assert (listener.refused, listener.stats.accepted) == (1, 0)
+        await until(lambda: len(listener._handshakes) == 0)
+        assert listener.refused == {refusal: 1}
     assert recorder.connections == []
     assert recorder.ended == []
 
 
 async def test_connections_that_end_during_the_handshake_are_counted() -> None:
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
         stranger.say(HELLO[:20])
         await stranger.leave()
-        await until(lambda: listener.refused == 1)
-        assert listener.stats.refused_by_reason == {RefusalReason.LEFT: 1}
+        await until(lambda: listener.refused.total() == 1)
+        assert listener.refused == {RefusalReason.LEFT: 1}
 
 
 @pytest.mark.parametrize("says", [b"", HELLO[:7], HELLO])
 async def test_a_slow_handshake_times_out_in_any_state(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.05)
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
         stranger.say(says)
         await stranger.hear_end()
-        assert listener.stats.refused_by_reason == {RefusalReason.TIMEOUT: 1}
-        assert listener.stats.unauthenticated == 0
+        assert listener.refused == {RefusalReason.TIMEOUT: 1}
+        assert len(listener._handshakes) == 0
 
 
 async def test_a_handshake_may_arrive_byte_by_byte() -> None:
     recorder = Recorder()
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
+    async with Listener(recorder) as listener:
         stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
         handshake = ConnectorHandshake(CLIENT, SECRET)
         for byte in frame(handshake.start()):
@@ -88,16 +86,16 @@ async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.Monke
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
     monkeypatch.setattr(peers, "_PATIENCE_S", 60.0)
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 600.0)
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         address = await listener.start("127.0.0.1", 0)
         patient = [await Stranger.to(address), await Stranger.to(address)]
-        await until(lambda: listener.stats.unauthenticated == 2)
+        await until(lambda: len(listener._handshakes) == 2)
         one_more = await Stranger.to(address)
         assert await one_more.hear_end() == b""
-        assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
+        assert listener.refused == {RefusalReason.CROWDED: 1}
         for stranger in patient:
             await stranger.leave()
-        await until(lambda: listener.stats.unauthenticated == 0)
+        await until(lambda: len(listener._handshakes) == 0)
         welcome_again = await Stranger.to(address)
         welcome_again.say(HELLO)
         assert await welcome_again.hear_frame()
@@ -107,16 +105,16 @@ async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.Monke
 async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
     monkeypatch.setattr(peers, "_PATIENCE_S", 0.1)
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         address = await listener.start("127.0.0.1", 0)
         silent = [await Stranger.to(address), await Stranger.to(address)]
-        await until(lambda: listener.stats.unauthenticated == 2)
+        await until(lambda: len(listener._handshakes) == 2)
         await asyncio.sleep(0.2)  # The time that each has in any case.
         one_more = await Stranger.to(address)
         one_more.say(HELLO)
         assert await one_more.hear_frame()
         assert await silent[0].hear_end() == b""
-        assert listener.stats.refused_by_reason == {RefusalReason.CROWDED: 1}
+        assert listener.refused == {RefusalReason.CROWDED: 1}
         for stranger in (silent[1], one_more):
             await stranger.leave()
 
@@ -124,19 +122,17 @@ async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.Mon
 async def test_authenticated_connections_do_not_count_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 1)
     async with Pair() as pair:
-        assert pair.listener.stats.unauthenticated == 0
-        assert (pair.listener.stats.accepted, pair.listener.stats.open) == (1, 1)
-    assert pair.listener.stats.open == 0
+        assert len(pair.listener._handshakes) == 0
 
 
 async def test_refusals_are_logged_at_most_once_a_second_with_counts(caplog: pytest.LogCaptureFixture) -> None:
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         address = await listener.start("127.0.0.1", 0)
         for number in range(20):
             stranger = await Stranger.to(address)
             stranger.say(b"\xff" * 4)
             await stranger.hear_end()
-            await until(lambda number=number: listener.refused == number + 1)  # type: ignore[misc]
+            await until(lambda number=number: listener.refused.total() == number + 1)  # type: ignore[misc]
     lines = [record.getMessage() for record in caplog.records if "refused" in record.getMessage()]
     assert sum(int(line.split()[1]) for line in lines) == 20
     assert "1 x malformed; the latest from 127.0.0.1:" in lines[0]
@@ -147,7 +143,7 @@ async def test_refusals_are_logged_at_most_once_a_second_with_counts(caplog: pyt
 async def test_an_address_in_use_is_a_configuration_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        listener = Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder())
+        listener = Listener()
         with pytest.raises(ConfigurationError, match=f"cannot listen on 127.0.0.1:{port}.*free port"):
             await listener.start("127.0.0.1", port)
         await listener.close()
@@ -155,17 +151,15 @@ async def test_an_address_in_use_is_a_configuration_error() -> None:
 
 async def test_a_port_out_of_range_is_a_configuration_error() -> None:
     with pytest.raises(ConfigurationError, match="port 70000 is not between"):
-        await Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()).start("127.0.0.1", 70000)
+        await Listener().start("127.0.0.1", 70000)
 
 
 async def test_a_port_can_be_reused_as_soon_as_its_listener_has_closed() -> None:
     async with Pair() as pair:
         address = pair.listener.address
     assert address is not None
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         assert await listener.start(*address) == address
-        with pytest.raises(ConfigurationError, match="already bound"):
-            await listener.start("127.0.0.1", 0)
 
 
 async def test_accepting_is_retried_after_running_out_of_file_descriptors(
@@ -183,7 +177,7 @@ async def test_accepting_is_retried_after_running_out_of_file_descriptors(
     monkeypatch.setattr(socket.socket, "accept", failing_accept)
     monkeypatch.setattr(peers, "_ACCEPT_PAUSE_S", 0.01)
     async with Pair() as pair:
-        assert pair.listener.stats.accepted == 1
+        assert len(pair.server.connections) == 1
     assert caplog.text.count("Too many open files; trying again") == 2
 
 
@@ -192,7 +186,7 @@ async def test_close_ends_all_connections() -> None:
     async with pair:
         assert pair.listener.address is not None
         stranger = await Stranger.to(pair.listener.address)
-        await until(lambda: pair.listener.stats.unauthenticated == 1)
+        await until(lambda: len(pair.listener._handshakes) == 1)
         await pair.listener.close()
         await stranger.hear_end()
         assert [error for _, error in pair.server.ended] == [None]
@@ -204,13 +198,13 @@ async def test_close_ends_all_connections() -> None:
 def test_random_bytes_never_open_a_connection(parts: list[bytes]) -> None:
     async def main() -> None:
         recorder = Recorder()
-        async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, recorder) as listener:
+        async with Listener(recorder) as listener:
             stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
             for part in parts:
                 stranger.say(part)
                 await asyncio.sleep(0)
             await stranger.leave()
-            await until(lambda: listener.refused == 1)
+            await until(lambda: listener.refused.total() == 1)
         assert recorder.connections == []
 
     run(asyncio.new_event_loop, main())

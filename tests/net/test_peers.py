@@ -10,6 +10,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
+from tests.net import ends
 from tests.net.ends import REPLICA, SECRET
 
 
@@ -92,6 +93,19 @@ async def test_closing_links_accept_no_new_targets() -> None:
     assert not closing.done()
     await closing
     assert [member.index for member in peers.targets(Role.ACCEPTOR)] == [0]
+
+
+async def test_a_member_that_has_moved_is_dialed_at_its_new_address() -> None:
+    peers, servers = Peers(ends.CLIENT, SECRET, Config(), Recorder()), [ends.Recorder(), ends.Recorder()]
+    async with ends.Listener(servers[0]) as old, ends.Listener(servers[1]) as new:
+        peers.aim(Role.REPLICA, [Target(REPLICA.member, await old.start("127.0.0.1", 0))])
+        await ends.until(lambda: bool(servers[0].connections))
+        moved = Target(REPLICA.member, await new.start("127.0.0.1", 0))
+        peers.aim(Role.REPLICA, [moved])
+        await ends.until(lambda: bool(servers[0].ended and servers[1].connections))
+        peers.aim(Role.REPLICA, [moved])  # A repetition changes nothing.
+        assert peers.send(REPLICA.member, b"word")
+        await peers.close()
 
 
 def test_a_peer_that_dials_again_replaces_its_earlier_connection() -> None:

@@ -11,8 +11,8 @@ import pytest
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, handshake, peers, probe
 from concoord_ray.net.handshake import Address, RefusalReason
-from concoord_ray.net.peers import Dialer, Listener
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Recorder, Stranger, until
+from concoord_ray.net.peers import Dialer
+from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Recorder, Stranger, until
 from tests.support.certificates import use
 
 Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
@@ -52,7 +52,7 @@ def test_errors_name_missing_and_invalid_certificate_files(
 async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
     client = Recorder()
     dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, tls=contexts[1])
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(echo=True), tls=contexts[0]) as listener:
+    async with Listener(Recorder(echo=True), tls=contexts[0]) as listener:
         dialer.dial(await listener.start("127.0.0.1", 0))
         await until(lambda: dialer.connection is not None)
         (connection,) = client.connections
@@ -69,7 +69,7 @@ async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
 
 async def test_every_tls_connection_has_its_own_binding(contexts: Contexts) -> None:
     server, client = Recorder(), Recorder()
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server, tls=contexts[0]) as listener:
+    async with Listener(server, tls=contexts[0]) as listener:
         address = await listener.start("127.0.0.1", 0)
         dialers = [Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, tls=contexts[1]) for _ in range(3)]
         for dialer in dialers:
@@ -93,15 +93,14 @@ async def test_a_certificate_of_another_ca_is_refused(
     theirs = handshake.from_environment()
     assert ours is not None
     assert theirs is not None
-    failures: list[Exception] = []
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=ours[0]) as listener:
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=theirs[1])
+    async with Listener(tls=ours[0]) as listener:
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=theirs[1])
         dialer.dial(await listener.start("127.0.0.1", 0))
-        await until(lambda: bool(failures))
-        assert isinstance(failures[0], ConfigurationError)
-        assert "use certificates of one CA" in str(failures[0])
-        await until(lambda: listener.refused == 1)
-        assert listener.stats.refused_by_reason == {RefusalReason.TLS: 1}
+        await until(lambda: dialer.refusal is not None)
+        assert isinstance(dialer.refusal, ConfigurationError)
+        assert "use certificates of one CA" in str(dialer.refusal)
+        await until(lambda: listener.refused.total() == 1)
+        assert listener.refused == {RefusalReason.TLS: 1}
         dialer.close()
         await dialer.wait_closed()
 
@@ -110,13 +109,12 @@ async def test_a_dialer_without_a_certificate_is_refused(contexts: Contexts, cer
     bare = type(contexts[1])(contexts[1].protocol)
     bare.check_hostname = False
     bare.load_verify_locations(certificates / "ca.pem")
-    failures: list[Exception] = []
     server = Recorder()
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, server, tls=contexts[0]) as listener:
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), failed=failures.append, tls=bare)
+    async with Listener(server, tls=contexts[0]) as listener:
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=bare)
         dialer.dial(await listener.start("127.0.0.1", 0))
-        await until(lambda: listener.refused >= 1)
-        assert listener.stats.refused_by_reason[RefusalReason.TLS] >= 1
+        await until(lambda: listener.refused.total() >= 1)
+        assert listener.refused[RefusalReason.TLS] >= 1
         assert server.connections == []
         dialer.close()
         await dialer.wait_closed()
@@ -129,32 +127,32 @@ async def test_connections_without_tls_are_refused_by_a_tls_port(
     monkeypatch.setattr(peers, "HANDSHAKE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(peers, "_PATIENCE_S", 0.01)
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
+    async with Listener(tls=contexts[0]) as listener:
         address = await listener.start("127.0.0.1", 0)
         garbage, mute, one_more = [await Stranger.to(address) for _ in range(3)]
         garbage.say(b"\x00" * 64)
         for stranger in (garbage, mute, one_more):
             await stranger.hear_end()
-        await until(lambda: listener.refused == 3)
-        assert listener.stats.unauthenticated == 0
+        await until(lambda: listener.refused.total() == 3)
+        assert len(listener._handshakes) == 0
         # Connections count from the accept on, before TLS.
-        assert listener.stats.refused_by_reason[RefusalReason.CROWDED] == 1
+        assert listener.refused[RefusalReason.CROWDED] == 1
 
 
 async def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
     contexts: Contexts, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder()) as listener:
+    async with Listener() as listener:
         dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[1])
         dialer.dial(Address("127.0.0.1", (await listener.start("127.0.0.1", 0)).port))
-        await until(lambda: listener.refused >= 1)
+        await until(lambda: listener.refused.total() >= 1)
         dialer.close()
         await dialer.wait_closed()
     assert "It looks like TLS: set Ray's RAY_USE_TLS alike" in caplog.text
 
 
 async def test_a_member_answers_a_probe_over_tls(contexts: Contexts) -> None:
-    async with Listener(REPLICA, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[0]) as listener:
+    async with Listener(tls=contexts[0]) as listener:
         address = await listener.start("127.0.0.1", 0)
         assert await asyncio.to_thread(probe.is_member, address, REPLICA.ensemble, 20.0)
         assert not await asyncio.to_thread(probe.is_member, address, "another", 20.0)

@@ -30,7 +30,7 @@ from unittest.mock import patch
 
 from concoord_ray.archive import writer
 from concoord_ray.client import calls, gateway
-from concoord_ray.net import connection, peers
+from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
 from concoord_ray.roles import archiver, replica, stored_log, supervisor
@@ -450,7 +450,7 @@ class _Gc(_Patched):
     def collect(self) -> None: ...
 
 
-async def _bind(host: str, port: int) -> Any:
+def _bind(host: str, port: int) -> Any:
     return Process.current.tcp.bind(Process.current)
 
 
@@ -465,7 +465,7 @@ _REPLACED: dict[Any, Any] = {
     queue: _Queue(queue),
     queue.SimpleQueue: SimpleQueue,
     gc: _Gc(gc),
-    peers._bind: _bind,
+    sockets.bind: _bind,
 }
 
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.

@@ -220,6 +220,8 @@ class Listening:
     def is_readable(self) -> bool:
         return bool(self.backlog)
 
+    def setblocking(self, flag: bool) -> None: ...
+
     def getsockname(self) -> _Address:
         return self._address
 
