@@ -49,8 +49,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     # Disks.
     #: The directory for the data of acceptors and replicas, on the disk of each node. If it is empty, members keep
-    #: unsynced files in their node's Ray directory (``disk.scratch``). Those files survive the death of a process, but
-    #: not the end of the node.
+    #: unsynced files in their node's Ray directory (``disk.temp_storage``). Those files survive the death of a process,
+    #: but not the end of the node.
     storage: str = ""
     #: The log must grow by at least this much before a replica writes its next snapshot to disk.
     snapshot_log_bytes: int = 4 << 20

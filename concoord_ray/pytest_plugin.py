@@ -11,7 +11,7 @@ import pytest
 if TYPE_CHECKING:
     from concoord_ray.api.ensemble import Ensemble
     from concoord_ray.testing import Faults, LocalEnsemble
-    from concoord_ray.testing.shared import SharedEnsembles
+    from concoord_ray.testing.shared_ensembles import SharedEnsembles
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:
 
 @pytest.fixture(scope="session")
 def _concoord_shared() -> Iterator[SharedEnsembles]:
-    from concoord_ray.testing.shared import SharedEnsembles  # noqa: PLC0415
+    from concoord_ray.testing.shared_ensembles import SharedEnsembles  # noqa: PLC0415
 
     with contextlib.closing(SharedEnsembles()) as shared:
         yield shared

@@ -34,20 +34,19 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgspec
 import ray
 
-from concoord_ray.api import module_handles
+from concoord_ray.api import import_time_handles
 from concoord_ray.api.actor_compatibility import check_methods, check_options
 from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
-from concoord_ray.caller.attachment import Attachment, attachment_to, find_attachment, stand_in
+from concoord_ray.caller.ensemble_connection import Attachment, attachment_to, find_attachment, stand_in
 from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import records
+from concoord_ray.cluster import gcs
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
-from concoord_ray.pickling.arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.class_resolution import package_of
 from concoord_ray.pickling.code_versions import (
     PYTHON,
@@ -59,6 +58,7 @@ from concoord_ray.pickling.code_versions import (
     replicable,
     version_of,
 )
+from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
 from concoord_ray.protocol.commands import (
@@ -168,9 +168,9 @@ class ReplicatedClass(Generic[P, H_co]):
         given = resolved(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given), is_family)
         handle = self._spread(creation, texts) if attachment is None else self._create_in(attachment, creation, texts)
-        if (module := module_handles.being_imported()) is not None:
+        if (module := import_time_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
-            module_handles.remember(
+            import_time_handles.remember(
                 cast("Any", handle), module, again, names_ensemble=bool(self.chosen.get("ensemble"))
             )
         return handle
@@ -266,7 +266,7 @@ def _advising_take_over(attachment: Attachment) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        run = records.find_current(attachment.plan) if stand_in() is None and not is_forked() else None
+        run = gcs.find_current(attachment.plan) if stand_in() is None and not is_forked() else None
         if run is not None and run.is_guest:
             error.msg = (
                 f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "

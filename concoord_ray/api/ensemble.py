@@ -1,7 +1,7 @@
 """Start, inspect, resize and stop ensembles: the functions that users call.
 
 ``init`` is idempotent, and several processes may call it at once. They agree on one ``Plan`` (the ensemble's id, secret
-and settings) through ``cluster.records``, actors are created only if they do not exist, and one put-if-absent decides
+and settings) through ``cluster.gcs``, actors are created only if they do not exist, and one put-if-absent decides
 the first view. So exactly one ensemble results, even if some of these processes die half-way. If the start is abandoned
 meanwhile, each process stops the actors that it has started.
 """
@@ -28,13 +28,13 @@ from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
 from concoord_ray.archive.ownership import DesiredState
-from concoord_ray.caller.attachment import ask, ask_any, attachment_to, check_has_members, detach, stand_in
-from concoord_ray.client.listings import all_uses, list_all
-from concoord_ray.client.parts import in_each
-from concoord_ray.cluster import actors, environment, records
+from concoord_ray.caller.ensemble_connection import ask, ask_any, attachment_to, check_has_members, detach, stand_in
+from concoord_ray.client.pagination import all_uses, list_all
+from concoord_ray.client.sharded_families import in_each
+from concoord_ray.cluster import actors, environment, gcs
+from concoord_ray.cluster.gcs import NameRecord, Plan, Run
+from concoord_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.cluster.members import build, check_disks, destroy
-from concoord_ray.cluster.records import NameRecord, Plan, Run
-from concoord_ray.cluster.restoring import retry_missing_code
 from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, switch, variable_of, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
@@ -57,7 +57,7 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     Resume,
 )
-from concoord_ray.protocol.generations import next_generation
+from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.reports import (
     ObjectReport,
@@ -157,7 +157,7 @@ def _find_plan(name: str) -> Plan | None:
     """Return the plan of the run that has this name now, on Ray or in ``testing.local()``."""
     if (local := stand_in()) is not None:
         return local.running[name].plan if name in local.running else None
-    return records.find_plan(name) if ray.is_initialized() else None
+    return gcs.find_plan(name) if ray.is_initialized() else None
 
 
 def init(
@@ -260,19 +260,19 @@ def start_or_attach(
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
-    is_start = records.find_plan(name) is None
+    is_start = gcs.find_plan(name) is None
     while True:
         if (plan := _start(name, config, given, desired, until_s)) is None:
             continue
         try:
             _await_leader(plan, until_s)
         except (NoSuchObject, QuorumLost, SessionExpired):
-            if records.find_current(plan) is None or records.find_for_clients(plan) is not None:
+            if gcs.find_current(plan) is None or gcs.find_for_clients(plan) is not None:
                 raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
         else:
             for note in notes_on_ray():
                 _warn_once(note)
-            if is_start and plan.config.storage and not records.is_guest(plan):  # For other starts, see ``build``.
+            if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
                 retry_missing_code(attachment_to(name).client)
             return Ensemble(plan)
 
@@ -299,19 +299,19 @@ def _start(
         if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
             what = "take_over()" if desired is DesiredState.OWN else "takeover=False"
             raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
-        if held.run is not None or records.propose(run, held):  # Else another process was faster.
+        if held.run is not None or gcs.propose(run, held):  # Else another process was faster.
             break
     plan, is_ours = run.plan, held.run is None
     if run.ownership is not None:
         watch_exit()
         return desired_state.settle(plan, desired or by_default, until_s, is_ours=is_ours)
-    if records.is_running(plan):
+    if gcs.is_running(plan):
         environment.reconciler_of(plan, until_s)
         return plan
     try:
         build(plan, until_s)
     except BaseException:
-        if is_ours and records.give_up(plan):  # False if another process has completed the start.
+        if is_ours and gcs.give_up(plan):  # False if another process has completed the start.
             destroy(plan)
         raise
     return plan
@@ -328,7 +328,7 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             client.wait_until_open(patience_s)
             await_answer(client, patience_s)
         except QuorumLost as error:
-            members = [] if records.is_guest(plan) else actors.members_of(plan)
+            members = [] if gcs.is_guest(plan) else actors.members_of(plan)
             faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
             check_disks(plan, members, faults)
             if left_s <= _LEADERLESS_S or client.is_gone:
@@ -351,7 +351,7 @@ def _first_run(
     if config.archive:
         return first_run(name, config, given, desired, until_s)
     if (run := find_stopped(name, config, until_s)) is None:
-        return Run(Plan(name, uuid.uuid4().hex, records.new_secret(), config, next_generation(time.time())))
+        return Run(Plan(name, uuid.uuid4().hex, gcs.new_secret(), config, next_generation(time.time())))
     run = for_restart(run, given)
     if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
         return first_run(name, run.plan.config, given, desired, until_s)
@@ -365,7 +365,7 @@ def _first_run(
 
 def _await_end(name: str, until_s: float) -> NameRecord:
     """Return the GCS record for an ensemble's name. If that ensemble is being stopped, first wait until it is gone."""
-    while (held := records.find_record(name)).is_ending or (held.run is not None and held.run.is_leaving):
+    while (held := gcs.find_record(name)).is_ending or (held.run is not None and held.run.is_leaving):
         if time.monotonic() > until_s:
             rescued = None if held.plan is None else held.plan.rescued
             if rescued is not None:
@@ -677,7 +677,7 @@ def linked(family: ObjectInfo) -> ObjectInfo:
 
 def _find_job_default() -> str | None:
     """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
-    return records.find_job_default(ray.get_runtime_context().get_job_id())
+    return gcs.find_job_default(ray.get_runtime_context().get_job_id())
 
 
 @functools.cache

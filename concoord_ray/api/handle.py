@@ -20,22 +20,29 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
-from concoord_ray.caller.attachment import Attachment, attachment_to, attachments, find_attachment, handled, stand_in
+from concoord_ray.caller.ensemble_connection import (
+    Attachment,
+    attachment_to,
+    attachments,
+    find_attachment,
+    handled,
+    stand_in,
+)
 from concoord_ray.caller.object_refs import start_for_ref
 from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client import calls
-from concoord_ray.client.block_context import before_acquire, current_block
-from concoord_ray.client.blocks import MakeCall, ObjectManager, checked_timeout
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, TAKES, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
+from concoord_ray.client.context_managers import MakeCall, ObjectManager, checked_timeout
+from concoord_ray.client.current_grant import before_acquire, current_block
 from concoord_ray.client.idempotency_keys import call_key, check_key
-from concoord_ray.client.listings import KeyIterator
-from concoord_ray.client.parts import in_each
-from concoord_ray.cluster import records
+from concoord_ray.client.pagination import KeyIterator
+from concoord_ray.client.sharded_families import in_each
+from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.code_versions import pin
-from concoord_ray.pickling.sealed import seal_values
+from concoord_ray.pickling.opaque_values import seal_values
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
@@ -616,7 +623,7 @@ class SpreadHandle(_FamilyHandle):
         return {name: self._part(name) for name in self._info.ensembles}
 
     def concoord_in_each(self, what: str, do: Callable[[_FamilyHandle], object], last: str = "") -> None:
-        """Call ``do`` for each part, as ``client.parts.in_each`` does."""
+        """Call ``do`` for each part, as ``client.sharded_families.in_each`` does."""
         parts = self.concoord_parts()
         in_each(f"{what}() of {self.name!r}", parts, lambda name: do(parts[name]), last)
 
@@ -689,7 +696,7 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     if ensemble not in _names:
         _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
     if ensemble not in _names and ray.is_initialized():
-        _names.update((plan.ensemble, plan.name) for plan in records.find_plans())
+        _names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
     name = _names.get(ensemble) or _name_of_lineage(ensemble)
     if info.name is not None:
         return Handle(name, ensemble, info)

@@ -8,16 +8,16 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.caller.attachment import attachment_to
-from concoord_ray.cluster import actors, archiving, placement, records
+from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.cluster import actors, archive_requests, gcs, placement
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Observed
-from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad
 from concoord_ray.ray_private.self_test import untested_release
-from concoord_ray.roles.directory import ArchiveReport, MemberReport, gateway_index
+from concoord_ray.roles.member_directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 
 _LOOK_AGAIN_S = 0.1
@@ -119,13 +119,13 @@ def gather_status(plan: Plan) -> EnsembleStatus:
 
     While members are starved of CPU the wait is longer, or they would seem dead.
     """
-    gateways, layout, nodes = actors.gateways_of(plan), records.find_layout(plan), actors.find_nodes()
-    run = records.find_run(plan)
+    gateways, layout, nodes = actors.gateways_of(plan), gcs.find_layout(plan), actors.find_nodes()
+    run = gcs.find_run(plan)
     starved = [] if run is None else _starvation_notes(run, nodes)
     timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
     reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
     own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
-    run = records.find_run(plan)  # It may have taken over meanwhile.
+    run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         own = _status_of_guest(run, own)
     elif run is not None and run.obstacle and run.waits_for != Reason.WRITER:  # That has its own note.
@@ -138,12 +138,12 @@ def notes_on_ray() -> list[str]:
 
     In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
     """
-    return [*untested_release(), *records.find_losses()]
+    return [*untested_release(), *gcs.find_losses()]
 
 
 def _starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
     """Return a note for each live node on which members are starved of CPU, with the remedy."""
-    layout, names = run.layout or Layout.first(run.plan.config), dict[records.Starved, list[str]]()
+    layout, names = run.layout or Layout.first(run.plan.config), dict[gcs.Starved, list[str]]()
     for role, index, starved in sorted(run.starved, key=lambda each: each[:2]):
         is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
         if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
@@ -172,7 +172,7 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     absent = ", ".join(f"{each.role} {each.index}" for each in waiting if not each.alive)
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
     part = "takes over after it" if run.has_members else "is only a client"
-    note = f"the members run in another cluster, which owns {archiving.chain_of(plan)}. This one {part}."
+    note = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {part}."
     warnings, notes = (*status.warnings, *warning), (run.obstacle or note, *status.notes)
     return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
 
@@ -184,7 +184,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
     tried_last = max(reports.values(), key=lambda report: report.tried_slot, default=None)
     furthest = max(reports.values(), key=lambda report: (report.is_leader, report.applied_slot), default=None)
     unsaved = None if tried_last is None else tried_last.unsaved or None
-    view = max(views, key=lambda view: view.epoch, default=None) or records.find_view(plan)
+    view = max(views, key=lambda view: view.epoch, default=None) or gcs.find_view(plan)
     statuses = [
         _member_status(
             role,
@@ -205,7 +205,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         report = reports.get((Role.GATEWAY, node))
         gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node))
     load = (furthest and furthest.load) or ExecutorLoad()
-    archive = archiving.best_report(reports.values())
+    archive = archive_requests.best_report(reports.values())
     has_ended = archive is not None and archive.is_ending
     return EnsembleStatus(
         name=plan.name,

@@ -33,13 +33,11 @@ from concoord_ray.api.health import EnsembleStatus, MemberStatus, gather_status
 from concoord_ray.api.resizing import shut_down_error
 from concoord_ray.api.restore_sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
-from concoord_ray.archive.link import NO_STATE, RunInfo
-from concoord_ray.caller.attachment import attachment_to, check_has_members, detach
-from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.members import await_nodes, build, destroy
-from concoord_ray.cluster.records import Plan, Rescued, Run
-from concoord_ray.cluster.restart import find_in_scratch, find_replaced, find_saved
-from concoord_ray.cluster.restoring import (
+from concoord_ray.archive.manifest import NO_STATE, RunInfo
+from concoord_ray.caller.ensemble_connection import attachment_to, check_has_members, detach
+from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster.gcs import Plan, Rescued, Run
+from concoord_ray.cluster.initial_snapshot import (
     OnProgress,
     Restored,
     replayed,
@@ -48,6 +46,8 @@ from concoord_ray.cluster.restoring import (
     unloaded,
     unobserved,
 )
+from concoord_ray.cluster.members import await_nodes, build, destroy
+from concoord_ray.cluster.restart import find_in_scratch, find_replaced, find_saved
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
 from concoord_ray.disk.log_files import LogFiles
@@ -67,10 +67,10 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Reinstate, Resume, decode_outline
 from concoord_ray.protocol.families import home_of, split_name
-from concoord_ray.protocol.generations import next_generation
+from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 
@@ -123,7 +123,7 @@ def backup(
     write, name = backup_writer(path), or_default(name)
     until_s = time.monotonic() + timeout_s
     attachment_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
-    records.check_is_owner(name, "backup()")
+    gcs.check_is_owner(name, "backup()")
     found = status(name)
     if found.leader is None or found.leader.applied_slot is None:
         raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
@@ -184,7 +184,7 @@ def recover(
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
-    old = records.find_plan(name)
+    old = gcs.find_plan(name)
     if source is None and at is not None:
         source = _own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
     is_healthy = old is not None and _is_healthy(old)
@@ -206,7 +206,7 @@ def recover(
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
     rescued = _rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
     ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
-    secret = records.new_secret()
+    secret = gcs.new_secret()
     plan = Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
@@ -280,7 +280,7 @@ def restore(
 
 def _current_run(plan: Plan) -> Run:
     """Return the run that has this cluster's members now. An attachment has the plan of the run in which it began."""
-    if (run := records.find_current(plan)) is None:
+    if (run := gcs.find_current(plan)) is None:
         raise shut_down_error(plan.name)
     return run
 
@@ -328,9 +328,9 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
     detach(plan.name, plan.ensemble)
     if old is not None:  # Its plan names the rescue directory too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
-    held = records.find_record(plan.name)
+    held = gcs.find_record(plan.name)
     is_ours = held.plan is not None and held.plan.run_id == plan.run_id
-    if not is_ours and not records.propose(run, held):
+    if not is_ours and not gcs.propose(run, held):
         raise ConfigurationError(
             f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
         )
@@ -457,7 +457,7 @@ def _is_healthy(plan: Plan) -> bool:
     The status is polled for a few election timeouts, because a healthy ensemble looks lost during an election, or if a
     member answers late.
     """
-    if records.find_record(plan.name).is_ending:
+    if gcs.find_record(plan.name).is_ending:
         return False
     until_s = time.monotonic() + _PATIENCE_ELECTIONS * plan.config.election_timeout_s
     while not gather_status(plan).is_healthy:
@@ -519,10 +519,10 @@ def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
         return _RecoveredState(saved, "the members' temporary files", needs_rescue=True)
     if best is not None:
         return best
-    if old.config.archive and records.find_view(old) is not None:
+    if old.config.archive and gcs.find_view(old) is not None:
         return _state_in(old.config.archive, old.name, None, unobserved)
     why = "No replica of {name!r} is alive and has any state"
-    if not old.is_first and records.find_view(old) is None:
+    if not old.is_first and gcs.find_view(old) is None:
         why = "A recovery of the ensemble {name!r} from a backup has not finished"
     raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
 

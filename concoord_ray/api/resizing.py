@@ -15,12 +15,12 @@ import ray
 
 from concoord_ray.api.health import EnsembleStatus, gather_status
 from concoord_ray.archive.ownership import Reason, holds_up_drain
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import actors, environment, placement, records
+from concoord_ray.cluster import actors, environment, gcs, placement
+from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending
 from concoord_ray.cluster.placement import Layout, Observed, PendingResize
-from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.errors import (
     CallTimeout,
@@ -64,7 +64,7 @@ def resize(
                 f"resize to {number!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
             )
     size = _layout_to_resize(plan).size
-    records.check_is_owner(plan.name, "resize()")
+    gcs.check_is_owner(plan.name, "resize()")
     attachment = attachment_to(plan.name, plan.ensemble, plan.clients_id)
     if max(acceptors or 1, replicas or 1) > max(size):
         await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
@@ -74,7 +74,7 @@ def resize(
         layout = _layout_to_resize(plan)
         earlier = layout.request or PendingResize()
         request = PendingResize(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
-        is_recorded = records.change_layout(plan, layout, msgspec.structs.replace(layout, request=request))
+        is_recorded = gcs.change_layout(plan, layout, msgspec.structs.replace(layout, request=request))
     environment.reconciler_of(plan, until_s).wake.remote()
     while _layout_to_resize(plan).is_resizing or _has_former_members(plan):
         if time.monotonic() > until_s:
@@ -87,8 +87,8 @@ def resize(
 
 
 def _layout_to_resize(plan: Plan) -> Layout:
-    layout = records.find_layout(plan)
-    if not records.is_active(plan):
+    layout = gcs.find_layout(plan)
+    if not gcs.is_active(plan):
         raise shut_down_error(plan.name)
     return layout
 
@@ -140,18 +140,18 @@ def drain(node_id: str, timeout_s: float) -> None:
     Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
     """
     until_s = time.monotonic() + timeout_s
-    for name in records.plan_names():  # If another release runs one, this raises before the node is marked.
-        records.find_record(name)
-    for gone in records.drained_nodes() - actors.alive_nodes().keys():
-        records.mark_drained(gone, is_drained=False)
-    records.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
-    for name in records.plan_names():
+    for name in gcs.plan_names():  # If another release runs one, this raises before the node is marked.
+        gcs.find_record(name)
+    for gone in gcs.drained_nodes() - actors.alive_nodes().keys():
+        gcs.mark_drained(gone, is_drained=False)
+    gcs.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
+    for name in gcs.plan_names():
         _await_unneeded(name, node_id, until_s)
 
 
 def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
     held, tell_at_s = "", 0.0
-    while (run := records.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
+    while (run := gcs.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
         now_s = time.monotonic()
         held = run.obstacle if run.waits_for == Reason.HOLDERS else held
         if run.waits_for == Reason.HOLDERS and now_s >= tell_at_s:
@@ -177,7 +177,7 @@ def _why_needed(run: Run, node_id: str) -> str:
         return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
     if run.is_guest:
         return ""
-    layout = records.find_layout(plan)
+    layout = gcs.find_layout(plan)
     reports = actors.describe(plan, layout.members(plan.config)).reports
     why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
     return why or ("former members are being stopped" if _has_former_members(plan) else "")

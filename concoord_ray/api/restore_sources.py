@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
-from concoord_ray.archive.link import ChainLink, RunInfo
+from concoord_ray.archive.manifest import ChainLink, RunInfo
 from concoord_ray.archive.point_in_time import state_at
-from concoord_ray.cluster.restoring import OnProgress, step
+from concoord_ray.cluster.initial_snapshot import OnProgress, step
 from concoord_ray.disk.files import (
     checked_target,
     file_pieces,

@@ -31,8 +31,8 @@ The rules:
 
 **One cluster** writes and ends like this:
 
-1. ``writer`` is pure, and decides what the leader writes next; ``roles.archiver`` makes the requests in threads. The
-   writer reads the replica's own log, so nothing is added to the path of a call, and any leader can go on.
+1. ``upload_policy`` is pure, and decides what the leader writes next; ``roles.archiver`` makes the requests in threads.
+   The writer reads the replica's own log, so nothing is added to the path of a call, and any leader can go on.
 2. If a link's number is taken, the writer reads the end of the ``chain``. A link of its own run was a deposed leader's,
    or its own whose answer was lost. A link of another run fences it.
 3. A run ends by a stop-sign to its **last view**, whose leaders serve nobody. So the log fixes the final state, whoever
@@ -46,9 +46,9 @@ on serving. Its generation is far below its successor's, so fencing tokens still
 ``handover.observer`` finds out what it asks for, ``handover.controller`` takes the step, and ``handover.desired_state``
 has ``init``, ``take_over`` and ``shutdown`` record a desired state and wait. An update goes like this:
 
-1. The new cluster gets the owner's secret through the bucket (``joining``), and becomes a guest. Its members start,
-   wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays never
-   talk, so their versions may differ.
+1. The new cluster gets the owner's secret through the bucket (``join_requests``), and becomes a guest. Its members
+   start, wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays
+   never talk, so their versions may differ.
 2. The old cluster is drained. Its leader stops serving, so clients keep their unanswered calls, and writes a release
    that names the guest.
 3. The guest seeds its waiting replicas, claims, and decides the view. No process starts.

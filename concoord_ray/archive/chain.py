@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.link import (
+from concoord_ray.archive.manifest import (
     NO_STATE,
     ChainLink,
     Contact,
@@ -29,8 +29,8 @@ from concoord_ray.archive.timeline import ClockReading
 from concoord_ray.disk.files import file_pieces, parse_file
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.log_segments import Segment, encode_segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.segments import Segment, encode_segment
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.thread_pool import ThreadPool
 
@@ -135,7 +135,7 @@ class Chain:
         return {f"{_SNAPSHOTS}/{name}": int(number) for name, number in names if number.isdigit()}
 
     def missing(self, link: ChainLink) -> dict[str, int]:
-        """Return the keys of the missing objects that a restore of ``link`` needs, each with the number of its link.
+        """Return the keys of the missing objects that a restore of ``manifest`` needs, each with the number of its link.
 
         A snapshot counts as a part of its ``first_link``. Nothing is downloaded, so damage in an object is not found.
         """
@@ -152,7 +152,7 @@ class Chain:
         return [self.bucket.url_of(f"{_FENCED}/{name}") for name in self.bucket.children(_FENCED)]
 
     def state(self, link: ChainLink, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
-        """Download the saved state up to and including ``link``. Raises StorageCorrupt, which names the bad object."""
+        """Download the saved state up to and including ``manifest``. Raises StorageCorrupt, which names the bad object."""
         if link.next_slot == NO_STATE:
             raise StorageCorrupt(
                 f"{self} has no state: its owner began from storage=, and ended before it had uploaded a snapshot. "
@@ -260,7 +260,7 @@ class Chain:
         raise failure
 
     def _is_whole(self, link: ChainLink) -> bool:
-        """Return whether the snapshot that ``link`` names exists. If it names none, return whether link 1 exists."""
+        """Return whether the snapshot that ``manifest`` names exists. If it names none, return whether link 1 exists."""
         return self.bucket.exists(key_of(1) if link.snapshot is None else link.snapshot.key)
 
     def _has_begun_anew(self, known: ChainLink) -> bool:

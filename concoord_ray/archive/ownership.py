@@ -39,7 +39,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import ChainLink, Contact, LinkKind, RunInfo, Successor
 from concoord_ray.paxos.messages import Role
 
 
@@ -87,7 +87,7 @@ class Secret(enum.Enum):
 
     #: From the run that it replaces, so the cluster's clients go on. For ``Source.DISKS``, from the disks.
     KEPT = enum.auto()
-    #: From the archive's owner (``archive.joining``).
+    #: From the archive's owner (``archive.join_requests``).
     ASKED = enum.auto()
     NEW = enum.auto()
 

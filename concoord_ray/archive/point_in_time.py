@@ -7,19 +7,19 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from concoord_ray.archive.chain import AT_ONCE, Chain, time_text
-from concoord_ray.archive.link import NO_STATE, ChainLink, LinkKind
+from concoord_ray.archive.manifest import NO_STATE, ChainLink, LinkKind
 from concoord_ray.archive.timeline import ClockReading, Stretch, Timeline, continued, readings_in
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.clocks import jump_text
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.segments import Segment
 from concoord_ray.thread_pool import ThreadPool
 
 _OnProgress = Callable[[str, int, int], None]
 
 
 class _Cut(NamedTuple):
-    """A state in the archive: that of ``link``, and the slots of the next link's ``segments`` below ``next_slot``."""
+    """A state in the archive: that of ``manifest``, and the slots of the next link's ``segments`` below ``next_slot``."""
 
     link: ChainLink
     segments: list[Segment]

@@ -21,7 +21,7 @@ import msgspec
 
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import decode_outline
-from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.log_segments import Segment
 
 #: A clock that has jumped away and back within this time was wrong meanwhile. One that stays for longer counts as a
 #: clock in its own right, so that a leader whose clock is off by seconds does not make days impossible to restore.
@@ -67,8 +67,8 @@ def continued(
 ) -> tuple[Stretch, ...]:
     """Return the last stretch of ``before`` as these readings prolong it, and the stretches that they begin.
 
-    ``link`` is the number of the link that has the readings. With ``may_have_stopped``, wall time that has run ahead of
-    ensemble time is put down to a stop, and not to a jump.
+    ``manifest`` is the number of the link that has the readings. With ``may_have_stopped``, wall time that has run
+    ahead of ensemble time is put down to a stop, and not to a jump.
     """
     found = [copy(each) for each in before[-1:]]
     for slot, wall_ns, time_ns in readings:

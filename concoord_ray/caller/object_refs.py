@@ -23,7 +23,7 @@ from typing import Any, cast
 import msgspec
 import ray
 
-from concoord_ray.caller.attachment import Attachment
+from concoord_ray.caller.ensemble_connection import Attachment
 from concoord_ray.caller.reference_counting import token_for
 from concoord_ray.client.calls import (
     GIVES_BACK,

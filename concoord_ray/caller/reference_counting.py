@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from concoord_ray.caller.attachment import Attachment, attachments
+from concoord_ray.caller.ensemble_connection import Attachment, attachments
 from concoord_ray.client.calls import GIVES_BACK, PausingTimeout, PendingCall
 from concoord_ray.client.client import Client, Finalizer
 from concoord_ray.errors import QuorumLost

@@ -2,7 +2,7 @@
 
 For the domain ``locks.example`` it publishes these records::
 
-    _concoord._tcp.locks.example  SRV      the endpoints that serve tickets to proxies; see ``ticket``
+    _concoord._tcp.locks.example  SRV      the endpoints that serve tickets to proxies; see ``join_ticket``
     locks.example                 A, AAAA  the hosts of the endpoints
     locks.example                 TXT      the view, and each of its members
     locks.example                 NS, SOA  the nameservers, and a serial number that rises with every change
@@ -45,14 +45,14 @@ from dns.rdatatype import RdataType
 from typing_extensions import override
 
 from concoord_ray.classic.endpoints import Listing, Served, find_endpoints
+from concoord_ray.classic.join_ticket import fetch_ticket
 from concoord_ray.classic.proxy import connect
-from concoord_ray.classic.ticket import fetch_ticket
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import bind, close_within, new_event_loop
 from concoord_ray.paxos.messages import Role
-from concoord_ray.roles.directory import Directory
+from concoord_ray.roles.member_directory import Directory
 
 logger = logging.getLogger(__name__)
 

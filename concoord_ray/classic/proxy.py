@@ -3,8 +3,8 @@
 ``concoord object`` writes a proxy class with the methods of a replicated class; ``Proxy`` is its base. A process has
 one ``ProxySession`` with each ensemble, however many proxies it has.
 
-The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``ticket``) again
-only when no replica can be reached. If the ensemble has passed to another cluster, the session goes on there. If
+The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``join_ticket``)
+again only when no replica can be reached. If the ensemble has passed to another cluster, the session goes on there. If
 another ensemble has replaced it, proxies go on with the objects that have their names there. After a sudden loss or a
 recovery, one call first fails with SessionExpired, as it does with handles.
 """
@@ -27,20 +27,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.classic.ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
-from concoord_ray.client.block_context import before_acquire, current_block
-from concoord_ray.client.blocks import MakeCall, ObjectManager
+from concoord_ray.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
 from concoord_ray.client.calls import TAKES, current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
+from concoord_ray.client.context_managers import MakeCall, ObjectManager
+from concoord_ray.client.current_grant import before_acquire, current_block
 from concoord_ray.client.idempotency_keys import call_key, check_key
-from concoord_ray.client.listings import list_all
+from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
 from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.roles.directory import Directory
-from concoord_ray.runtime.introspection import text_of
+from concoord_ray.roles.member_directory import Directory
+from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.signatures import longest_wait_s
 
 P = ParamSpec("P")
@@ -88,7 +88,7 @@ class ProxySession:
         self._client.close()
 
     def found_at(self, where: str, token: Token, ticket: Ticket) -> None:
-        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``ticket``."""
+        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``join_ticket``."""
         self.endpoints[where, token] = None
         self.client.learn(ticket.directory)
 

@@ -25,8 +25,8 @@ from concoord_ray.classic import user_classes
 from concoord_ray.classic.user_classes import ClassLocation
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.introspection import annotations_of, text_of
 from concoord_ray.runtime.methods import OPERATORS, check_names, getter, method_flags
+from concoord_ray.runtime.safe_repr import annotations_of, text_of
 from concoord_ray.runtime.signatures import callers_signature
 
 _CHECKSUM = "# Checksum of the rest: "

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from concoord_ray import objects
 from concoord_ray.classic import samples
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.runtime.introspection import text_of
+from concoord_ray.runtime.safe_repr import text_of
 
 _OURS = __name__.partition(".")[0]
 #: Maximum number of classes that an error names.

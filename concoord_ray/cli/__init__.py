@@ -39,8 +39,8 @@ SUBCOMMANDS = {
     "web": "cli.web",
     "object": "classic.proxy_writer",
     "bundle": "classic.bundle",
-    "replica": "classic.terminal",
-    "acceptor": "classic.terminal",
+    "replica": "classic.foreground_member",
+    "acceptor": "classic.foreground_member",
     "nameserver": "classic.nameserver",
     "logdaemon": "classic.logdaemon",
 }
@@ -98,7 +98,7 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
     except argparse.ArgumentError:  # The command's own parser reports it.
         return
     if found.token:
-        from concoord_ray.classic.ticket import TOKEN_VARIABLE  # noqa: PLC0415
+        from concoord_ray.classic.join_ticket import TOKEN_VARIABLE  # noqa: PLC0415
 
         os.environ[TOKEN_VARIABLE] = found.token
         os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *found.debug])

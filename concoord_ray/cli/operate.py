@@ -28,9 +28,9 @@ from rich.text import Text
 from concoord_ray.api import ensemble, health, resizing
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.caller.ray_connection import connect
-from concoord_ray.cluster import records
+from concoord_ray.cluster import gcs
 from concoord_ray.cluster.actors import find_nodes
-from concoord_ray.cluster.records import Plan
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.restart import count_nodes
 from concoord_ray.cluster.settings import config_of, parse, with_environment
 from concoord_ray.config import Config
@@ -235,7 +235,7 @@ def _status(options: argparse.Namespace) -> int:
 
     def look() -> EnsembleStatus:
         while time.monotonic() < until_s:
-            plan = records.find_plan(options.name)
+            plan = gcs.find_plan(options.name)
             if plan is not None and is_final(status := health.gather_status(plan)):
                 return status
             time.sleep(_NODE_POLL_INTERVAL_S)
@@ -379,7 +379,7 @@ def _names(name: str | None) -> dict[str, bool]:
     If ``name`` is None, return the names of all ensembles, each mapped to False.
     """
     if name is None:
-        return dict.fromkeys(records.plan_names(), False)
+        return dict.fromkeys(gcs.plan_names(), False)
     names = ensemble.list_objects(ensemble=name)
     quarantined = {each.name for each in ensemble.status(name).quarantined}
     return {each: each in quarantined for each in names}
@@ -659,7 +659,7 @@ def _drain(options: argparse.Namespace) -> int:
     connect(options.address)
     node_id = resizing.find_node(options.node)
     if options.undo:
-        records.mark_drained(node_id, is_drained=False)
+        gcs.mark_drained(node_id, is_drained=False)
     else:
         resizing.drain(node_id, options.timeout)
     print(f"Node {node_id[:_NODE_CHARACTERS]} may {'have members again' if options.undo else 'go'}.")
@@ -863,10 +863,10 @@ def duration(seconds: float) -> str:
 
 def existing_plan(name: str) -> Plan:
     """Return the identity and settings of the ensemble called ``name``. Raises ConfigurationError if there is none."""
-    plan = records.find_plan(name)
+    plan = gcs.find_plan(name)
     if plan is None:
         raise ConfigurationError(
             f"There is no ensemble called {name!r} on this cluster; those that exist: "
-            f"{', '.join(records.plan_names()) or 'none'}."
+            f"{', '.join(gcs.plan_names()) or 'none'}."
         )
     return plan

@@ -16,10 +16,10 @@ from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextC
 
 from concoord_ray.api import ensemble, recovery, restore_sources
 from concoord_ray.archive.bucket import checked_url
-from concoord_ray.archive.contents import Contents, list_archives
+from concoord_ray.archive.listing import Contents, list_archives
 from concoord_ray.caller.ray_connection import connect
 from concoord_ray.cli.operate import add_options, add_timeout, columns, existing_plan, show
-from concoord_ray.cluster.restoring import OnProgress
+from concoord_ray.cluster.initial_snapshot import OnProgress
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import printable

@@ -11,7 +11,7 @@ from concoord_ray.api.decorator import upgrade
 from concoord_ray.caller.ray_connection import connect
 from concoord_ray.classic.user_classes import load_class, load_function
 from concoord_ray.errors import ConcoordError
-from concoord_ray.runtime.introspection import text_of
+from concoord_ray.runtime.safe_repr import text_of
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:

@@ -30,7 +30,7 @@ from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus
 from concoord_ray.caller.ray_connection import connect
 from concoord_ray.cli.operate import add_limit, existing_plan, status_as_plain
-from concoord_ray.cluster.records import LoggedEvent, find_events
+from concoord_ray.cluster.gcs import LoggedEvent, find_events
 from concoord_ray.errors import ConfigurationError
 
 _PAGE = Path(__file__).with_name("web.html").read_text(encoding="utf-8")

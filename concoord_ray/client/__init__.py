@@ -1,14 +1,14 @@
 """The client side of an ensemble. It needs no Ray.
 
 - ``calls``: the record of one call, and how its reply becomes a value or an exception.
-- ``tracker``: moves each call through its states, and opens and renews this process's session.
-- ``client``: the thread that runs ``tracker``, and the ways to wait for a call.
+- ``call_tracker``: moves each call through its states, and opens and renews this process's session.
+- ``client``: the thread that runs ``call_tracker``, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
-- ``blocks``: ``with`` statements. ``block_context``: the blocks that a task or thread belongs to.
+- ``context_managers``: ``with`` statements. ``current_grant``: the blocks that a task or thread belongs to.
 - ``watch``: the iterator over an object's changes.
-- ``listings``: reads the lists of objects and holders, page by page.
-- ``parts``: tells how far an operation has got on a family in several ensembles.
+- ``pagination``: reads the lists of objects and holders, page by page.
+- ``sharded_families``: tells how far an operation has got on a family in several ensembles.
 - ``call_sites``: finds the line of the user's code that makes a call.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 
@@ -20,7 +20,7 @@ A call's *ending* is its reply, or the error with which it was given up.
 **A call**, such as ``account.deposit(5)``, goes like this:
 
 1. ``api.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
-2. ``tracker`` numbers it within this process's session, and ``session`` sends it to each new leader until it is
+2. ``call_tracker`` numbers it within this process's session, and ``session`` sends it to each new leader until it is
    answered. A thread that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself
    (``fast_path``).
 3. The leader has it decided in a slot, and every replica executes it (see ``serving``).

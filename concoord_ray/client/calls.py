@@ -25,7 +25,7 @@ from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_text
-from concoord_ray.pickling.sealed import decode_result, seal_arguments
+from concoord_ray.pickling.opaque_values import decode_result, seal_arguments
 from concoord_ray.pickling.values import encode_arguments, mentions_objects
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import (
@@ -58,7 +58,7 @@ KEEP_CPU_S = 0.01
 
 
 class CallState(Enum):
-    """The state of a call. ``tracker.CallTracker`` makes the transitions::
+    """The state of a call. ``call_tracker.CallTracker`` makes the transitions::
 
            no session yet       refused without effect: overload, or an idle session has expired
           ┌──────▶ QUEUED ◀──────┐

@@ -26,6 +26,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.client.call_sites import SourceLine, calling_line
+from concoord_ray.client.call_tracker import NO_RESULT, CallTracker
 from concoord_ray.client.calls import (
     GIVES_BACK,
     KEEP_CPU_S,
@@ -38,14 +39,13 @@ from concoord_ray.client.calls import (
 )
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.session import Failed
-from concoord_ray.client.tracker import NO_RESULT, CallTracker
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.commands import Command, SetLease
-from concoord_ray.roles.directory import Boot, Directory, Discovery
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)

@@ -19,11 +19,11 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import KEEP_CPU_S, PARKS, PendingCall, is_resident
-from concoord_ray.client.tracker import CallTracker
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
-from concoord_ray.net.blocking import BlockingConnection
+from concoord_ray.net.blocking_connection import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.frames import pack_length
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity

@@ -33,8 +33,8 @@ from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, is_here
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
 from concoord_ray.protocol.messages import Request
-from concoord_ray.roles.directory import Boot, Discovery, ProcessInfo, gateway_index
-from concoord_ray.roles.participant import Participant, exit_broken
+from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index
+from concoord_ray.roles.messaging import Participant, exit_broken
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
 logger = logging.getLogger(__name__)

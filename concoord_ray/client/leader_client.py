@@ -12,8 +12,8 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
-from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, Moved, ProcessInfo
-from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantHandler
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, Moved, ProcessInfo
+from concoord_ray.roles.messaging import SILENT_AFTER_S, Participant, ParticipantHandler
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1

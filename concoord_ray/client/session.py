@@ -1,6 +1,6 @@
 """The client's side of exactly-once execution: request numbers, leader tracking, retries and keepalives.
 
-This module does no I/O: ``tracker`` and ``gateway`` give it events and send its messages. A request is sent again
+This module does no I/O: ``call_tracker`` and ``gateway`` give it events and send its messages. A request is sent again
 here until it is answered or fails. After a failure, those two modules decide whether to submit it anew.
 
 Acknowledgements of replies travel with later requests, and are retried with them. If a request is given up, its

@@ -1,12 +1,12 @@
 """An ensemble on a Ray cluster: its record in the GCS, its actors, and the nodes that they run on.
 
-``records`` stores what should exist, ``placement`` decides the next change, ``actors`` carries it out in Ray, and
-``reconciler`` repeats these three. ``members`` starts and stops an ensemble, and ``archiving`` asks it about its
+``gcs`` stores what should exist, ``placement`` decides the next change, ``actors`` carries it out in Ray, and
+``reconciler`` repeats these three. ``members`` starts and stops an ensemble, and ``archive_requests`` asks it about its
 archive.
 
 **A start** goes like this:
 
-1. ``api.ensemble.init`` looks the ensemble's name up in the GCS (``records``) and, with storage, asks what the nodes'
+1. ``api.ensemble.init`` looks the ensemble's name up in the GCS (``gcs``) and, with storage, asks what the nodes'
    disks have (``restart``). With an archive, ``handover.controller`` decides how the run begins.
 2. ``members`` creates the placement groups and the actors, and decides the first view by put-if-absent. A job with a
    ``runtime_env`` leaves their creation to the reconciler (``environment``).

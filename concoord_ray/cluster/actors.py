@@ -27,9 +27,9 @@ from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 from typing_extensions import override
 
-from concoord_ray.cluster import records
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import NAMESPACE, Plan
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.records import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.net.handshake import Address
@@ -50,12 +50,19 @@ from concoord_ray.ray_private.cluster import (
     without_advice_on_groups,
 )
 from concoord_ray.ray_private.worker import StoredValue, store_for_owner
-from concoord_ray.roles.directory import Boot, Discovery, MemberReport, MembersChanged, ProcessInfo, gateway_index
-from concoord_ray.roles.participant import exit_broken
+from concoord_ray.roles.member_directory import (
+    Boot,
+    Discovery,
+    MemberReport,
+    MembersChanged,
+    ProcessInfo,
+    gateway_index,
+)
+from concoord_ray.roles.messaging import exit_broken
 from concoord_ray.roles.wire import Result
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.link import Successor
+    from concoord_ray.archive.manifest import Successor
     from concoord_ray.client.gateway import GatewayRole
     from concoord_ray.logs import LogExcerpt, LogPosition
     from concoord_ray.protocol.saved_state import SavedState
@@ -78,9 +85,9 @@ def alive_nodes() -> dict[str, Any]:
 
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     """Return the live nodes by id. ``failed`` names the nodes on which members have lately failed to work."""
-    nodes, draining = alive_nodes(), draining_nodes() | records.drained_nodes()
+    nodes, draining = alive_nodes(), draining_nodes() | gcs.drained_nodes()
     head_id = _head_of(nodes)
-    mode = head_id and records.find_monitor_mode(head_id)
+    mode = head_id and gcs.find_monitor_mode(head_id)
     has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
     is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
     ends_with_head = is_autoscaled and is_gcs_in_memory()
@@ -111,10 +118,10 @@ def look_for_autoscaler() -> bool:
     Return False if the GCS still lacks that record. Until the record exists, ``find_nodes`` assumes no autoscaler.
     """
     head_id = _head_of(alive_nodes())
-    if head_id is None or records.find_monitor_mode(head_id) is not None:
+    if head_id is None or gcs.find_monitor_mode(head_id) is not None:
         return True
     if (mode := monitor_mode(ray.get_runtime_context().get_session_name())) is not None:
-        records.set_monitor_mode(head_id, mode)
+        gcs.set_monitor_mode(head_id, mode)
     return mode is not None
 
 
@@ -238,7 +245,7 @@ class RayDiscovery(Discovery):
     async def view(self) -> View:
         while True:
             try:
-                view = await asyncio.to_thread(records.find_valid_view, self._plan)
+                view = await asyncio.to_thread(gcs.find_valid_view, self._plan)
             except Exception as error:  # Whatever Ray raises while its GCS is away.
                 logger.warning("cannot ask Ray for the first view (%s); trying again", error)
                 view = None
@@ -250,7 +257,7 @@ class RayDiscovery(Discovery):
 
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
-        run = await asyncio.to_thread(records.find_run if self._is_member else records.find_for_clients, self._plan)
+        run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
         if run is None:
             return {}
         self._plan = run.plan
@@ -342,16 +349,18 @@ def _prepare_scratch(boot: Boot, node_id: str) -> tuple[str, str]:
     """
     if boot.config.storage or boot.role not in (Role.ACCEPTOR, Role.REPLICA):
         return "", ""
-    from concoord_ray.disk import scratch  # noqa: PLC0415  # It would slow every first call.
+    from concoord_ray.disk import temp_storage  # noqa: PLC0415  # It would slow every first call.
 
     ask: Any = ray.nodes  # It has no types.
     nodes = {node["NodeID"]: node for node in ask()}
     session = session_directory(nodes[node_id])
-    memory = scratch.find_shared_memory()
+    memory = temp_storage.find_shared_memory()
     if boot.role is Role.REPLICA:
         dead = {other for other, node in nodes.items() if not node["Alive"]}
-        threading.Thread(target=scratch.sweep, args=(session, dead, memory), name="concoord-sweep", daemon=True).start()
-    return str(scratch.scratch_of(session, node_id)), memory
+        threading.Thread(
+            target=temp_storage.sweep, args=(session, dead, memory), name="concoord-sweep", daemon=True
+        ).start()
+    return str(temp_storage.scratch_of(session, node_id)), memory
 
 
 class RoleActor:
@@ -483,7 +492,7 @@ class RoleActor:
     async def delete_scratch(self, *, of_all: bool) -> None:
         """Delete this member's data in Ray's session folder; with ``of_all``, those of the run's other members too."""
         if self._process.scratch:
-            from concoord_ray.disk.scratch import delete  # noqa: PLC0415  # It would slow every first call.
+            from concoord_ray.disk.temp_storage import delete  # noqa: PLC0415  # It would slow every first call.
 
             own = self._boot.data_directory(self._process.scratch)
             await asyncio.to_thread(delete, own.parent if of_all else own, self._process.shared_memory)
@@ -498,7 +507,7 @@ class RoleActor:
         from concoord_ray.disk.acceptor_storage import retire_data  # noqa: PLC0415  # It would slow every first call.
 
         boot = self._boot
-        run = await asyncio.to_thread(records.find_run, Plan.of(boot))
+        run = await asyncio.to_thread(gcs.find_run, Plan.of(boot))
         if run is None or run.layout is None:
             return
         replaced = {old for new in run.layout.newest for old in range(position_of(new), new, SUCCESSOR_STEP)}
@@ -516,9 +525,9 @@ def _try_ray() -> None:
     from concoord_ray.ray_private.self_test import find_losses  # noqa: PLC0415  # It would slow every first call.
 
     losses = find_losses(look_for_autoscaler)
-    for loss in [each for each in losses if each not in records.find_losses()]:
+    for loss in [each for each in losses if each not in gcs.find_losses()]:
         logger.warning("%s", loss)
-    records.set_losses(losses)
+    gcs.set_losses(losses)
 
 
 async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
@@ -526,7 +535,7 @@ async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
     while True:
         await asyncio.sleep(_RECONCILER_POLL_S)
         try:
-            if await asyncio.to_thread(records.is_running, plan):
+            if await asyncio.to_thread(gcs.is_running, plan):
                 await asyncio.to_thread(revive, plan)
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.warning("cannot ask Ray for the reconciler of %r (%s); trying again", plan.name, error)
@@ -653,7 +662,7 @@ class GatewayActor(RoleActor):
 
 def members_of(plan: Plan) -> list[tuple[Role, int]]:
     """Return the role and index of every member in the run's recorded layout. Gateways are not included."""
-    return records.find_layout(plan).members(plan.config)
+    return gcs.find_layout(plan).members(plan.config)
 
 
 def find_actor(actor_name: str) -> Any:
@@ -708,7 +717,7 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
     running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
     in_use = {name for name in names_in_use() if name.startswith(prefix)}
     stale = existing(in_use - {group.name for group in groups.values()})
-    if records.find_layout(plan) != layout or not records.is_active(plan):
+    if gcs.find_layout(plan) != layout or not gcs.is_active(plan):
         return None
     kept = {member for group in groups.values() if group.name in in_use for member in group.members}
     _stop(plan, layout, {member: actor for member, actor in running.items() if actor is not None}, kept)

@@ -14,12 +14,12 @@ from concurrent.futures import Future
 from typing_extensions import override
 
 from concoord_ray.cluster.actors import Key, RayDiscovery
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout
-from concoord_ray.cluster.records import Plan
 from concoord_ray.net.sockets import new_event_loop
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import Directory, MemberReport
-from concoord_ray.roles.participant import Participant, ParticipantHandler, exit_broken
+from concoord_ray.roles.member_directory import Directory, MemberReport
+from concoord_ray.roles.messaging import Participant, ParticipantHandler, exit_broken
 from concoord_ray.roles.wire import WireMessage
 
 

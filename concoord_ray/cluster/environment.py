@@ -23,8 +23,8 @@ import msgspec
 import ray
 
 from concoord_ray.cluster import actors
+from concoord_ray.cluster.gcs import NAMESPACE, Plan, find_current
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
-from concoord_ray.cluster.records import NAMESPACE, Plan, find_current
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job

@@ -15,11 +15,11 @@ from typing import Any
 
 import ray
 
-from concoord_ray.cluster import actors, archiving, environment, placement, records
+from concoord_ray.cluster import actors, archive_requests, environment, gcs, placement
+from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, restored, unobserved
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.reconciler import create_reconciler
-from concoord_ray.cluster.records import Phase, Plan, Run
-from concoord_ray.cluster.restoring import OnProgress, Restored, restored, unobserved
 from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConfigurationError,
@@ -29,7 +29,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.member_directory import MemberReport
 
 logger = logging.getLogger(__name__)
 
@@ -68,11 +68,11 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
 
     A member gets a new node if it has no live node, or if it waits for resources on one of the ``full`` nodes.
     """
-    old, nodes = records.find_layout(plan), actors.find_nodes(full)
+    old, nodes = gcs.find_layout(plan), actors.find_nodes(full)
     waiting = {index for index in actors.unplaced(plan, old) if old.nodes[index] in full} if full else set()
     lost = {index for index, node in old.nodes.items() if node not in nodes}
-    records.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
-    layout = records.find_layout(plan)
+    gcs.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
+    layout = gcs.find_layout(plan)
     if environment.is_inheritable(plan):
         actors.realize(plan, layout, create_reconciler)
     else:
@@ -102,7 +102,7 @@ def build(
     Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
     started here are then removed, unless the run is still active, so that another process can finish the start.
     """
-    run = records.find_run(plan)
+    run = gcs.find_run(plan)
     if run is None or run.phase is Phase.ENDING:
         raise _stopped(plan)
     state = None
@@ -113,10 +113,10 @@ def build(
             state = _build(plan, until_s, saved, progress, claim, start_timeout_s)
         environment.reconciler_of(plan, until_s)
     except BaseException:
-        if not records.is_active(plan):  # The process that stopped the run may have missed our newest actors.
+        if not gcs.is_active(plan):  # The process that stopped the run may have missed our newest actors.
             destroy(plan)
         raise
-    if not records.mark_running(plan):
+    if not gcs.mark_running(plan):
         destroy(plan)
         raise _stopped(plan)
     return state
@@ -138,20 +138,20 @@ def _stopped(plan: Plan) -> ConfigurationError:
 def _build(
     plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer, start_timeout_s: float
 ) -> Restored | None:
-    if records.find_view(plan) is not None:  # Its members serve as soon as they start.
+    if gcs.find_view(plan) is not None:  # Its members serve as soon as they start.
         claim(None, ())
     environment.learn_about_autoscaler(plan, until_s)
     reports = _first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
-    size, members = records.find_layout(plan).size, actors.members_of(plan)
+    size, members = gcs.find_layout(plan).size, actors.members_of(plan)
     state = None if saved is None else restored(plan, saved, until_s, progress)
-    view = records.find_view(plan)
+    view = gcs.find_view(plan)
     first_slot = 0 if state is None else state.next_slot
     if view is None:
         if state is not None:
             actors.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
         claim(state, reports.values())
         acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
-        view = records.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
+        view = gcs.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
         actors.announce_view(plan, members)
     if state is not None and view.first_slot != first_slot:
         raise ConfigurationError(
@@ -163,8 +163,8 @@ def _build(
 
 def _await_recovery(plan: Plan, until_s: float) -> None:
     """Wait until the process that recovers the ensemble has decided its first view."""
-    while records.find_view(plan) is None:
-        if not records.is_active(plan):
+    while gcs.find_view(plan) is None:
+        if not gcs.is_active(plan):
             return
         if time.monotonic() > until_s:
             raise unfinished_recovery(plan)
@@ -193,14 +193,14 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
 
     Unless ``following`` is given, a release of the run's archive is tried briefly.
     """
-    if not records.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its controller.
+    if not gcs.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its controller.
         sweep(plan.name)
         return
     actors.kill(plan.controller_name)
     actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:
-        archiving.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
+        archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
     if plan.config.storage and following is None:
         actors.save_storage(plan)
     actors.delete_scratch(plan)
@@ -213,7 +213,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     for actor_name in actors.actor_names(plan):
         actors.kill(actor_name)
-    records.erase(plan, following)
+    gcs.erase(plan, following)
     sweep(plan.name)
 
 
@@ -236,7 +236,7 @@ def sweep(name: str) -> None:
     belongs to an ended run.
     """
     found, groups = actors.all_names(name), actors.group_names(name)
-    current = records.find_plan(name)
+    current = gcs.find_plan(name)
     for actor_name in found:
         if current is None or not current.has_actor(actor_name):
             actors.kill(actor_name)
@@ -253,7 +253,7 @@ def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
     leaving = {}
     for role, node in actors.gateways_of(plan):
         with contextlib.suppress(ValueError):  # Another process stops the ensemble too.
-            gateway = ray.get_actor(plan.actor_name(role, node), namespace=records.NAMESPACE)
+            gateway = ray.get_actor(plan.actor_name(role, node), namespace=gcs.NAMESPACE)
             if node in nodes:
                 leaving[gateway.leave.remote("" if following is None else following.ensemble)] = gateway
     return [leaving[ref] for ref in actors.wait(list(leaving), _LEAVE_TIMEOUT_S)]
@@ -287,18 +287,18 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
     full: set[str] = set()
     patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
     while True:
-        layout, is_new = start_members(plan, full, until_s), records.find_view(plan) is None
+        layout, is_new = start_members(plan, full, until_s), gcs.find_view(plan) is None
         members = [member for member in layout.members(plan.config) if is_new or layout.nodes[member[1]]]
         reports, faults = actors.describe(plan, members)
         missing = [key for key in members if key not in reports]
         if not missing:
             return reports
-        if not records.is_active(plan):
+        if not gcs.is_active(plan):
             raise _stopped(plan)
         names = ", ".join(f"{role} {index}" for role, index in missing)
         if all(key in faults for key in missing):
             text = _with_reasons({key: faults[key] for key in missing})
-            if records.find_view(plan) is None:
+            if gcs.find_view(plan) is None:
                 raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {text}")
             check_disks(plan, members, faults)
             logger.warning("%r starts without %s", plan.name, text)

@@ -16,9 +16,9 @@ from typing import Any
 from ray.util.metrics import Counter, Gauge, Histogram
 from typing_extensions import override
 
-from concoord_ray.cluster import records
-from concoord_ray.cluster.records import LoggedEvent, Plan, Starved
-from concoord_ray.roles.directory import Boot, MemberReport
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import LoggedEvent, Plan, Starved
+from concoord_ray.roles.member_directory import Boot, MemberReport
 from concoord_ray.roles.metrics import Meter, Metric, event_logger
 from concoord_ray.roles.process_priority import CpuWaits
 
@@ -104,7 +104,7 @@ class EventRecorder(logging.Handler):
             self._has_events.clear()
             events = [self._unsaved.popleft() for _ in range(len(self._unsaved))]
             try:
-                records.add_events(self._plan, events)
+                gcs.add_events(self._plan, events)
             except Exception as error:  # Ray raises various errors while its GCS is away.
                 logger.info("cannot record events (%s); trying again", error)
                 self._unsaved.extend(events)
@@ -116,7 +116,7 @@ async def report_start(boot: Boot, report: MemberReport) -> None:
     """Put this member's address into the run's record, which saves each new client the way through a registry."""
     hint = MemberReport(report.member, report.address, report.node_id, report.pid)
     try:
-        await asyncio.to_thread(records.set_started, Plan.of(boot), hint)
+        await asyncio.to_thread(gcs.set_started, Plan.of(boot), hint)
     except Exception as error:  # Ray raises various errors while its GCS is away.
         logger.info("cannot record this member's address (%s); new clients get it from a registry", error)
 
@@ -135,7 +135,7 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
             continue
         starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None
         try:
-            await asyncio.to_thread(records.set_starved, Plan.of(boot), boot.role, boot.index, starved)
+            await asyncio.to_thread(gcs.set_starved, Plan.of(boot), boot.role, boot.index, starved)
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.info("cannot record whether this member is starved (%s); trying again", error)
         else:

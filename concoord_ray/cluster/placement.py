@@ -33,7 +33,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES
 from concoord_ray.paxos.membership import Size, is_reached
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
-from concoord_ray.roles.directory import Directory, MemberReport
+from concoord_ray.roles.member_directory import Directory, MemberReport
 
 _MARKET_LABEL = "ray.io/market-type"
 

@@ -27,17 +27,17 @@ import msgspec
 import ray
 
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import actors, placement, records
+from concoord_ray.cluster import actors, gcs, placement
 from concoord_ray.cluster.directory_watch import DirectoryWatch
+from concoord_ray.cluster.gcs import Phase, Plan
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
-from concoord_ray.cluster.records import Phase, Plan
 from concoord_ray.cluster.restart import find_homes
 from concoord_ray.logs import ProcessLog
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Resize
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, STAYS_ON_HEAD, EventKind, Meter, log_event
 from concoord_ray.roles.process_priority import raise_priority
 
@@ -127,7 +127,7 @@ class Reconciler:
 
     def _round(self) -> None:
         plan = self._plan
-        run = records.find_run(plan)
+        run = gcs.find_run(plan)
         if run is None or run.phase is Phase.ENDING:
             actors.kill(plan.reconciler_name)
             return
@@ -190,10 +190,10 @@ class Reconciler:
     def _take(self, step: Step, layout: Layout) -> None:
         plan = self._plan
         if isinstance(step, NewLayout):
-            if records.change_layout(plan, layout, step.layout):
+            if gcs.change_layout(plan, layout, step.layout):
                 log_event(EventKind.MOVE, plan.name, step.text)
         elif isinstance(step, HandOver):
-            leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=records.NAMESPACE)
+            leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=gcs.NAMESPACE)
             if not ray.get(leader.hand_over.remote(step.to), timeout=_CALL_TIMEOUT_S):
                 return
             log_event(EventKind.MOVE, plan.name, f"replica {step.leader} hands its leadership to replica {step.to}")
@@ -211,7 +211,7 @@ class Reconciler:
         finally:
             client.close()
         logged = msgspec.structs.replace(layout, wanted=Size(*size), resized_slot=slot, request=None)
-        records.change_layout(self._plan, layout, logged)  # This fails only for a later request, which is logged next.
+        gcs.change_layout(self._plan, layout, logged)  # This fails only for a later request, which is logged next.
 
     def _request_nodes(self, seen: Observed) -> None:
         """Ask the autoscaler for nodes for the members that have nowhere to go, by a pending placement group."""

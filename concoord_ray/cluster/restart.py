@@ -43,11 +43,11 @@ import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from concoord_ray.archive.link import ChainLink
-from concoord_ray.cluster import actors, records
+from concoord_ray.archive.manifest import ChainLink
+from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.actors import alive_nodes, can_hold_members
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout
-from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_storage import Manifest, Votes, read_votes
 from concoord_ray.disk.files import (
@@ -64,13 +64,13 @@ from concoord_ray.disk.files import (
 )
 from concoord_ray.disk.journal import read_all_votes
 from concoord_ray.disk.log_files import read_saved
-from concoord_ray.disk.scratch import scratch_of
+from concoord_ray.disk.temp_storage import scratch_of
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, position_of
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.ray_private.cluster import session_directory
-from concoord_ray.roles.directory import Boot, MemberReport
+from concoord_ray.roles.member_directory import Boot, MemberReport
 
 logger = logging.getLogger(__name__)
 
@@ -161,7 +161,7 @@ def find_data(storage: str, name: str, until_s: float, archived: ChainLink | Non
     seen = checked = DiskScan([], {})
     data_name = "" if archived is None else archived.owner.data_name
     newest = -1  # The highest generation that any scan has found.
-    while records.find_plan(name) is None:
+    while gcs.find_plan(name) is None:
         found = _ask_nodes(storage, name, data_name=data_name)
         run, lack = judge(storage, name, found.finds)
         newest = max(newest, -1 if run is None else run.plan.generation)
@@ -500,7 +500,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     """
     scan = _ask_nodes(storage, name)
     finds = [(node, data) for node, data in scan.finds if data.may_have_begun]
-    has_begun = current is not None and records.find_view(current) is not None
+    has_begun = current is not None and gcs.find_view(current) is not None
     if current is not None:
         own = current.boot(Role.REPLICA, 0).data_directory().parent.name
         finds = [(node, data) for node, data in finds if (data.ensemble == own) is has_begun]
@@ -535,7 +535,7 @@ def find_in_scratch(plan: Plan, known: SavedState) -> SavedState:
     Tasks read them, because Ray may not have been able to restart the members while the disk was full.
     """
     alive, boot = alive_nodes(), plan.boot(Role.REPLICA, 0)
-    nodes = alive.keys() & records.find_layout(plan).nodes.values()
+    nodes = alive.keys() & gcs.find_layout(plan).nodes.values()
     asked = {_on(n, _read_scratch).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
     answers, silent = _answers(asked)
     for node, why in sorted(silent.items()):

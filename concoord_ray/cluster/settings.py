@@ -18,7 +18,7 @@ from ray.runtime_env import RuntimeEnv
 
 from concoord_ray import logs
 from concoord_ray.archive.bucket import checked_url
-from concoord_ray.cluster.records import Run
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address

@@ -4,9 +4,9 @@ A member that Ray restarts on the same node goes on as itself, even if all were 
 with and without ``storage=``:
 
 - By default the data are in the node's **scratch** directory, in Ray's session. They are not synced, and are trusted
-  only while that node lives. An acceptor has a ``journal``, and a replica the snapshots of ``scratch``.
+  only while that node lives. An acceptor has a ``journal``, and a replica the snapshots of ``temp_storage``.
 - With ``storage=`` they are in the user's directory, are synced, and are always trusted. An acceptor has
-  ``acceptor_storage`` on a ``database``, and a replica the snapshots of ``files``.
+  ``acceptor_storage`` on a ``sqlite_table``, and a replica the snapshots of ``files``.
 
 Ray's disk may be full or stalled, so no event loop touches it. An acceptor writes to a ring in shared memory, which a
 thread copies to the journal's file. A replica whose snapshot fails keeps the log for a while. Even the output of
@@ -14,10 +14,10 @@ members and executors goes through a queue (``console``). Members check regularl
 write them again if not.
 
 With ``storage=`` each replica also appends the decided log to its directory, once a second (``log_files``,
-``roles.stored_log``). Consensus never reads these files. They make one directory **saved state**
+``roles.log_writer``). Consensus never reads these files. They make one directory **saved state**
 (``protocol.saved_state``): a snapshot and the log after it, as in a backup or an archive.
 
-All saved state is restored in one way. ``cluster.restoring`` has it replayed beside a replica (``roles.replay``), and
-the resulting snapshot seeds a new run. ``restore`` instead takes one group from that snapshot, and the command
-``Reinstate`` adds it to the running state with new ids.
+All saved state is restored in one way. ``cluster.initial_snapshot`` has it replayed beside a replica
+(``roles.replay``), and the resulting snapshot seeds a new run. ``restore`` instead takes one group from that snapshot,
+and the command ``Reinstate`` adds it to the running state with new ids.
 """

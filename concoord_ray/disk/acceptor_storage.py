@@ -32,7 +32,6 @@ from typing import Any, NamedTuple, Union
 
 import msgspec
 
-from concoord_ray.disk.database import Database, Key, Kind, Row, corrupt, explained, log_of, remove, sound_rows
 from concoord_ray.disk.files import (
     FILE_FORMAT,
     MAGIC,
@@ -45,6 +44,7 @@ from concoord_ray.disk.files import (
     sync,
     sync_directory,
 )
+from concoord_ray.disk.sqlite_table import Database, Key, Kind, Row, corrupt, explained, log_of, remove, sound_rows
 from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.paxos.messages import (
     BOTTOM,

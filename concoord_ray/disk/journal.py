@@ -39,7 +39,7 @@ from zlib import crc32
 import msgspec
 
 from concoord_ray.disk.files import machine_faults
-from concoord_ray.disk.scratch import ScratchDirectory, tail_of
+from concoord_ray.disk.temp_storage import ScratchDirectory, tail_of
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Accepted, Joined, Record, Truncated
 from concoord_ray.thread_pool import ThreadPool
@@ -429,7 +429,7 @@ class _Tail:
         return b"".join((self._ring[start:], self._ring[:start]))
 
     def keep(self) -> None:
-        """Write the tail to its path unless it is there, and show ``scratch.sweep`` that it is in use."""
+        """Write the tail to its path unless it is there, and show ``temp_storage.sweep`` that it is in use."""
         if self._file is not None and _is_at(self._file, self.path):
             os.utime(self.path)
         else:

@@ -1,8 +1,8 @@
 """The decided log in a replica's directory. This log and the snapshots beside it are enough to restore the ensemble.
 
-A file ``log-SLOT`` is a sequence of segments (``protocol.segments``) that begins at that slot. A new file begins when
-the process starts, after each snapshot, and after a gap. Consensus does not depend on these files: they are read only
-when too few acceptors are left.
+A file ``log-SLOT`` is a sequence of segments (``protocol.log_segments``) that begins at that slot. A new file begins
+when the process starts, after each snapshot, and after a gap. Consensus does not depend on these files: they are read
+only when too few acceptors are left.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from concoord_ray.disk.files import (
     sync_directory,
 )
 from concoord_ray.errors import StorageCorrupt
+from concoord_ray.protocol.log_segments import Segment, decode_segments, encode_segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.segments import Segment, decode_segments, encode_segment
 
 logger = logging.getLogger(__name__)
 

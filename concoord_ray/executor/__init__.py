@@ -9,19 +9,20 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 
 1. Before user code runs, the executor writes slot, entry and object to shared memory (``protocol.execution_marker``).
 2. It dies twice in one place, or its marker stands still for ``method_timeout_s``, or it takes too much memory
-   (``roles.memory``). ``roles.supervisor`` wakes the standby, replays the log up to that slot, and waits.
+   (``roles.memory_monitor``). ``roles.supervisor`` wakes the standby, replays the log up to that slot, and waits.
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
-   Otherwise the leader proposes a verdict, "this object is quarantined from slot s, entry i" (``serving.verdicts``).
+   Otherwise the leader proposes a verdict, "this object is quarantined from slot s, entry i"
+   (``serving.quarantine_proposals``).
 4. Each replica finds the verdict ahead in its log, and goes on. ``machine.quarantine`` suspends the object just before
    that entry, in its last good state. A replica that is past the slot rolls back, or takes another's snapshot.
 
 A fault in a read, in a snapshot or in a comparison of states leads to a verdict too, which holds from its own slot.
 Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group whose
-state cannot be saved, loaded or replayed is frozen as a whole (``machine.freezing``).
+state cannot be saved, loaded or replayed is frozen as a whole (``machine.quarantine_modes``).
 
 A method that is only slow is found by sampling the marker at each tick (``roles.slow_log``). The leader tells its
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
-replica has passed, the leader makes way for that one (``serving.stalls``).
+replica has passed, the leader makes way for that one (``serving.leadership_transfer``).
 
 **A method that answers otherwise than on the leader** is found by the digests in the log (``machine.reply_digests``).
 The supervisor rolls back to that call, and goes on from step 3.
@@ -31,7 +32,7 @@ The supervisor rolls back to that call, and goes on from step 3.
 1. The leader puts the time and fresh entropy into each batch. ``machine.calls.Calls.seed`` adds a name for the call
    that depends on no other call.
 2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
-   (``patches``). A replacement answers from the current call; imports, log lines and other threads get the real
+   (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real
    function (``sandbox_scope``).
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
    ``on_user_code``, that seeds them before each piece of user code. The core itself patches nothing.

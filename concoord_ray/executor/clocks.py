@@ -17,8 +17,8 @@ from functools import partial
 from types import BuiltinFunctionType, ClassMethodDescriptorType, MethodType
 from typing import Any
 
-from concoord_ray.executor.patches import Assignment, Patch, Redirect
 from concoord_ray.executor.sandbox_scope import calling_code
+from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.runtime.context import CallContext
 
 #: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.

@@ -22,8 +22,8 @@ from functools import cached_property
 from hashlib import shake_128, shake_256
 from typing import Any, NamedTuple
 
-from concoord_ray.executor.patches import Assignment, Patch
 from concoord_ray.executor.sandbox_scope import Inside, calling_code, sandboxed_call
+from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.runtime.context import CallContext
 
 _SEED_BYTES = 32

@@ -17,7 +17,6 @@ from types import BuiltinFunctionType
 from typing import Any
 
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
-from concoord_ray.executor.patches import Assignment, Patch, Redirect
 from concoord_ray.executor.randomness import (
     RANDOM_FUNCTIONS,
     SEEDINGS,
@@ -27,6 +26,7 @@ from concoord_ray.executor.randomness import (
     redirect_drawing,
 )
 from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
+from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.pickling.random_generators import OF_RANDOM, kind_of, share, well_known
 from concoord_ray.runtime.context import CallContext
 

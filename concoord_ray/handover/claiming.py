@@ -9,17 +9,17 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import as_completed
 
 from concoord_ray.archive.chain import time_text
-from concoord_ray.archive.link import ChainLink, Contact, LinkKind
-from concoord_ray.cluster import records
-from concoord_ray.cluster.archiving import chain_of, tell_replicas
-from concoord_ray.cluster.records import Plan
-from concoord_ray.cluster.restoring import Restored
+from concoord_ray.archive.manifest import ChainLink, Contact, LinkKind
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.archive_requests import chain_of, tell_replicas
+from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster.initial_snapshot import Restored
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.member_directory import MemberReport
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -84,6 +84,6 @@ def claim(plan: Plan, previous: ChainLink | None, state: Restored | None, report
     Raises Overtaken if another run has written the link after ``previous``.
     """
     chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
-    seed, is_restart = b"" if state is None else state.seed, state is None and records.find_view(plan) is not None
+    seed, is_restart = b"" if state is None else state.seed, state is None and gcs.find_view(plan) is not None
     if not chain.claim(run, previous, contacts(reports), seed, is_restart=is_restart):
         raise ClaimLost(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")

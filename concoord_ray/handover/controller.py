@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import ChainLink, LinkKind, Successor
+from concoord_ray.archive.manifest import ChainLink, LinkKind, Successor
 from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
@@ -42,12 +42,12 @@ from concoord_ray.archive.ownership import (
     Wait,
     next_step,
 )
-from concoord_ray.caller.attachment import attachment_to
-from concoord_ray.cluster import actors, archiving, environment, members, records
+from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
+from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, retry_missing_code, unloaded, unobserved
 from concoord_ray.cluster.monitoring import EventRecorder
-from concoord_ray.cluster.records import Phase, Plan, Run
 from concoord_ray.cluster.restart import find_replaced
-from concoord_ray.cluster.restoring import OnProgress, Restored, retry_missing_code, unloaded, unobserved
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
@@ -57,11 +57,11 @@ from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import FIRST_PROTOCOL
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.generations import next_generation
+from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.metrics import EventKind, log_event
 from concoord_ray.roles.process_priority import raise_priority
 
@@ -91,8 +91,8 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
 
     Raises ConfigurationError if no run may begin by ``until_s``.
     """
-    record, observer = OwnershipRecord(records.new_run_id(), desired), Observer(name, config)
-    while found := _await_begin(record, observer, until_s, lambda: records.find_plan(name) is None):
+    record, observer = OwnershipRecord(gcs.new_run_id(), desired), Observer(name, config)
+    while found := _await_begin(record, observer, until_s, lambda: gcs.find_plan(name) is None):
         step, seen = found
         if step.source is Source.DISKS:
             assert seen.on_disks is not None
@@ -231,7 +231,7 @@ def _plan_of(
         )
     if step.secret is not Secret.KEPT:
         is_asked = step.secret is Secret.ASKED
-        secret = _join(chain, config.archive, last, step.state) if last and is_asked else records.new_secret()
+        secret = _join(chain, config.archive, last, step.state) if last and is_asked else gcs.new_secret()
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:
@@ -240,7 +240,7 @@ def _plan_of(
         config = replace(config, archive_retention_s=step.least_retention_s)
     new_id = uuid.uuid4().hex
     ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
-    run_id = records.new_run_id()
+    run_id = gcs.new_run_id()
     data_name = f"{ensemble}.{run_id}" if step.ensemble else ""
     identity = name, ensemble, secret, config, _generation(step), run_id
     return Plan(*identity, None, replaced, data_name, cluster, is_first=step.source is Source.NOTHING)
@@ -248,7 +248,7 @@ def _plan_of(
 
 def _join(chain: Chain, url: str, link: ChainLink, part: OwnershipState) -> bytes:
     """Ask a link's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
-    from concoord_ray.archive.joining import JoinRequest  # noqa: PLC0415  # Its ciphers would slow every start.
+    from concoord_ray.archive.join_requests import JoinRequest  # noqa: PLC0415  # Its ciphers would slow every start.
 
     timeout_s = _COPY_TIMEOUT_S if _has_other_url(link, url) else _ANSWER_TIMEOUT_S
     join_request, until_s = JoinRequest(chain.bucket, link.owner.run_id), time.monotonic() + timeout_s
@@ -273,7 +273,7 @@ def _join(chain: Chain, url: str, link: ChainLink, part: OwnershipState) -> byte
 
 def _ask_for_hand_over(chain: Chain, seen: Observation, successor: Successor) -> float:
     """Write the request, and return when to write it again."""
-    from concoord_ray.archive.joining import ask_for_hand_over  # noqa: PLC0415
+    from concoord_ray.archive.join_requests import ask_for_hand_over  # noqa: PLC0415
 
     assert seen.last is not None
     ask_for_hand_over(chain.bucket, seen.last.owner.run_id, successor)
@@ -281,7 +281,7 @@ def _ask_for_hand_over(chain: Chain, seen: Observation, successor: Successor) ->
 
 
 def _withdraw_request(chain: Chain) -> None:
-    from concoord_ray.archive.joining import withdraw_request  # noqa: PLC0415
+    from concoord_ray.archive.join_requests import withdraw_request  # noqa: PLC0415
 
     withdraw_request(chain.bucket)
 
@@ -319,7 +319,7 @@ class Controller:
         while True:
             run, pause_s = None, _RESTING_S
             try:
-                if (run := records.find_current(self._plan)) is None:
+                if (run := gcs.find_current(self._plan)) is None:
                     return
                 if not has_swept:  # A crash may have left the members of an earlier run.
                     members.sweep(run.plan.name)
@@ -337,7 +337,7 @@ class Controller:
 
     def claim(self, until_s: float) -> Restored | None:
         """Take steps while this run is claiming. Return the state with which it has begun, if that was restored."""
-        while (run := records.find_run(self._plan)) is not None and run.is_claiming:
+        while (run := gcs.find_run(self._plan)) is not None and run.is_claiming:
             if run.phase is Phase.ENDING:
                 break
             self.step(run, until_s)
@@ -373,7 +373,7 @@ class Controller:
             self._begin(run, step, seen)
         elif isinstance(step, End):
             self._end(run, seen)
-        elif records.change_ownership(run, ownership.after(record, step)):
+        elif gcs.change_ownership(run, ownership.after(record, step)):
             return self._perform(run, step, seen, until_s)
         return 0.0
 
@@ -384,7 +384,7 @@ class Controller:
             with claiming.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():
                 self._claim(run, step.after_link, seen.last, until_s)
         elif isinstance(step, Release):
-            archiving.end_run(run.plan, step.successor)
+            archive_requests.end_run(run.plan, step.successor)
             if run.is_owner:
                 to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
                 log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._observer.chain}{to}")
@@ -418,7 +418,7 @@ class Controller:
 
     def _serve_guests(self, run: Run) -> None:
         """As the owner, answer requests for the secret, and find those for a hand-over."""
-        from concoord_ray.archive.joining import JoinHandler  # noqa: PLC0415
+        from concoord_ray.archive.join_requests import JoinHandler  # noqa: PLC0415
 
         plan, observer = run.plan, self._observer
         if not run.is_owner or time.monotonic() < self._serve_at_s:
@@ -435,13 +435,13 @@ class Controller:
 
     def _announce(self, owner: str) -> None:
         """Tell a run that this cluster is about to start a guest, so that a shutdown there can wait for it."""
-        from concoord_ray.archive.joining import offer  # noqa: PLC0415
+        from concoord_ray.archive.join_requests import offer  # noqa: PLC0415
 
         offer(self._observer.chain.bucket, owner, Successor(self._plan.first_run_id))
 
     def _offer(self, run: Run, seen: Observation) -> Successor:
         """Start the guest's members, and tell the owner where they are, unless that was done just now."""
-        from concoord_ray.archive.joining import offer  # noqa: PLC0415
+        from concoord_ray.archive.join_requests import offer  # noqa: PLC0415
 
         assert seen.last is not None
         plan, owner, known = run.plan, seen.last.owner.run_id, self._offered
@@ -462,7 +462,7 @@ class Controller:
         old, until_s = run.plan, time.monotonic() + _START_TIMEOUT_S
         last = None if step.state is OwnershipState.CLIENT and step.secret is Secret.KEPT else seen.last
         plan = _plan_of(step, old.name, old.config, old.first_run_id, old.secret, last, until_s)
-        if plan is not None and records.succeed(run, _with_record(Run(plan), run.ownership, step, last)):
+        if plan is not None and gcs.succeed(run, _with_record(Run(plan), run.ownership, step, last)):
             self._attempts = 0
             members.remove_succeeded(old, plan)
 
@@ -477,7 +477,7 @@ class Controller:
             )
         if run.ownership.desired is not DesiredState.LEAVE:
             logger.warning("%s", _refusal(self._observer, seen))
-        if records.change_ownership(run, replace(run.ownership, desired=DesiredState.LEAVE)):
+        if gcs.change_ownership(run, replace(run.ownership, desired=DesiredState.LEAVE)):
             members.destroy(run.plan)
 
     def _claim(self, run: Run, after_link: int, last: ChainLink | None, until_s: float) -> None:
@@ -503,7 +503,7 @@ class Controller:
 def _note(run: Run | None, reason: str, obstacle: str) -> None:
     """Record what the controller waits for, unless the run has left its place."""
     if run is not None and (run.waits_for, run.obstacle) != (reason, obstacle):
-        records.succeed(run, replace(run, waits_for=reason, obstacle=obstacle))
+        gcs.succeed(run, replace(run, waits_for=reason, obstacle=obstacle))
 
 
 class ControllerActor:

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, Reason, Source
-from concoord_ray.caller.attachment import detach
-from concoord_ray.cluster import actors, archiving, members, records
-from concoord_ray.cluster.records import Phase, Plan, Run
+from concoord_ray.caller.ensemble_connection import detach
+from concoord_ray.cluster import actors, archive_requests, gcs, members
+from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 from concoord_ray.handover import controller
 from concoord_ray.handover.observer import Observation, Observer, find_ready_guest, is_guest_starting
@@ -27,11 +27,9 @@ _NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what
 
 def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], DesiredState]) -> DesiredState:
     """Set the desired state to ``change(record, waits_for)``, unless the run is ending. Return the earlier one."""
-    while (
-        (run := records.find_current(plan)) is not None and run.ownership is not None and run.phase is not Phase.ENDING
-    ):
+    while (run := gcs.find_current(plan)) is not None and run.ownership is not None and run.phase is not Phase.ENDING:
         desired = change(run.ownership, run.waits_for)
-        if desired is run.ownership.desired or records.change_ownership(run, replace(run.ownership, desired=desired)):
+        if desired is run.ownership.desired or gcs.change_ownership(run, replace(run.ownership, desired=desired)):
             return run.ownership.desired
     return DesiredState.STAND_BY
 
@@ -67,20 +65,20 @@ def _start_own(plan: Plan, until_s: float) -> None:
     """Start the members of a cluster's first run in this process, which so gets the errors. Remove it if that fails."""
     try:
         controller.Controller(plan).claim(until_s)
-        if (run := records.find_run(plan)) is not None and run.is_guest and run.has_members:
+        if (run := gcs.find_run(plan)) is not None and run.is_guest and run.has_members:
             controller.wake_controller(plan)
             members.await_members(plan, until_s)
     except BaseException as error:
-        if isinstance(error, ConfigurationError) and records.find_run(plan) is None and records.find_current(plan):
+        if isinstance(error, ConfigurationError) and gcs.find_run(plan) is None and gcs.find_current(plan):
             return  # The controller has replaced the run already.
-        if (records.is_guest(plan) or not _has_controller(plan)) and records.give_up(plan):
+        if (gcs.is_guest(plan) or not _has_controller(plan)) and gcs.give_up(plan):
             members.destroy(plan)
         raise
 
 
 def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
     is_woken = False
-    while (run := records.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
+    while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
         if run.is_claiming and not _has_controller(plan):
             if run.view is not None or run.ownership.source is Source.NOTHING:  # Any process can finish such a start.
@@ -103,8 +101,8 @@ def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
-            archiving.await_writer(plan, until_s, outcome)
-    return (report := archiving.find_report(plan)) is None or not report.is_ending
+            archive_requests.await_writer(plan, until_s, outcome)
+    return (report := archive_requests.find_report(plan)) is None or not report.is_ending
 
 
 def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
@@ -119,7 +117,7 @@ def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
         )
     if not (run.is_guest or run.is_owner):
         doing = "claiming" if run.is_claiming else "releasing"
-        why = f"It is still {doing} {archiving.chain_of(run.plan)}, and goes on with that."
+        why = f"It is still {doing} {archive_requests.chain_of(run.plan)}, and goes on with that."
     elif must_own:
         why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
     else:
@@ -138,13 +136,13 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
     Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. The run then goes on serving, unless its
     release has begun. Safe to repeat.
     """
-    run = records.find_current(plan)
+    run = gcs.find_current(plan)
     is_starting = run is not None and run.is_claiming and not _has_controller(plan)
     if run is None or run.ownership is None or run.phase is Phase.ENDING or is_starting:
         kill(plan)
         return
     if run.is_owner:
-        archiving.await_writer(run.plan, until_s, _NOT_STOPPED)
+        archive_requests.await_writer(run.plan, until_s, _NOT_STOPPED)
         if not _await_guest(run, guest_timeout_s):
             detach(plan.name)  # The next cluster need not wait for this process's lease.
     with _requesting(plan, DesiredState.LEAVE):
@@ -177,7 +175,7 @@ def _await_guest(run: Run, timeout_s: float) -> bool:
 
 def _await_stop(plan: Plan, until_s: float) -> Run | None:
     """Wait until the cluster's run is gone. Return the run if it stays, as it does for its holders."""
-    while (run := records.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
+    while (run := gcs.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
         if time.monotonic() > until_s:
             raise _not_stopped(run)
         time.sleep(_LOOK_AGAIN_S)
@@ -187,19 +185,21 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
 def _not_stopped(run: Run) -> Exception:
     plan = run.plan
     if run.is_owner:
-        return archiving.trouble(plan, archiving.find_report(plan), _NOT_STOPPED)
+        return archive_requests.trouble(plan, archive_requests.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
-    if not (run.is_guest or run.is_claiming) and not ((report := archiving.find_report(plan)) and report.is_over):
+    if not (run.is_guest or run.is_claiming) and not (
+        (report := archive_requests.find_report(plan)) and report.is_over
+    ):
         outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
-        return archiving.trouble(plan, report, outcome)
+        return archive_requests.trouble(plan, report, outcome)
     return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())
 
 
 def kill(plan: Plan) -> None:
     """Stop a cluster's run now, whatever its archive lacks."""
-    run = records.find_current(plan)
-    while run is not None and not records.mark_ending(run.plan):  # First, or other threads would attach again.
-        run = records.find_current(plan)
+    run = gcs.find_current(plan)
+    while run is not None and not gcs.mark_ending(run.plan):  # First, or other threads would attach again.
+        run = gcs.find_current(plan)
     if run is not None:
         detach(plan.name)
     members.destroy(plan if run is None else run.plan)

@@ -18,10 +18,10 @@ from collections.abc import Iterator
 
 import ray
 
-from concoord_ray.archive.link import LinkKind
-from concoord_ray.caller.attachment import attachments, detach
-from concoord_ray.cluster import actors, archiving, records
-from concoord_ray.cluster.records import Plan
+from concoord_ray.archive.manifest import LinkKind
+from concoord_ray.caller.ensemble_connection import attachments, detach
+from concoord_ray.cluster import actors, archive_requests, gcs
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConcoordError
 from concoord_ray.handover.desired_state import stop
@@ -64,7 +64,7 @@ def leave() -> None:
     _left_id = worker_id()
     context = ray.get_runtime_context()
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
-    is_observer = context.namespace == records.NAMESPACE
+    is_observer = context.namespace == gcs.NAMESPACE
     attached = [each for each in attachments() if each.plan.config.archive and each.is_usable()]
     for each in () if is_observer else attached:  # This needs no Ray, which the same signal may be ending.
         with _logged(f"ends before the archive of {each.plan.name!r} has its calls"):
@@ -75,7 +75,7 @@ def leave() -> None:
         return
     with _logged("cannot find the cluster's archives, which may lack the last calls"):
         is_last = is_own and len(actors.alive_nodes()) == 1
-        for plan in records.find_plans() if is_last or not is_observer else ():
+        for plan in gcs.find_plans() if is_last or not is_observer else ():
             with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
                 if plan.config.archive:
                     _leave_run(plan, is_last=is_last)
@@ -88,10 +88,10 @@ def _leave_run(plan: Plan, *, is_last: bool) -> None:
     if is_last:
         with _logged(f"cannot stop {plan.name!r} in order, and tries to release its archive all the same"):
             stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
-        if (run := records.find_current(plan)) is not None:
-            archiving.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
-    elif records.find_view(plan) is not None:
-        archiving.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
+        if (run := gcs.find_current(plan)) is not None:
+            archive_requests.release(run.plan, time.monotonic() + _FLUSH_TIMEOUT_S)
+    elif gcs.find_view(plan) is not None:
+        archive_requests.checkpoint(plan, time.monotonic() + _FLUSH_TIMEOUT_S, _SNAPSHOT_BYTES)
 
 
 @contextlib.contextmanager
@@ -105,7 +105,7 @@ def _logged(failure: str) -> Iterator[None]:
 
 def _is_released(plan: Plan) -> bool:
     """Return whether the archive's last owner has ended in order, so that the archive has every call."""
-    return (last := archiving.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
+    return (last := archive_requests.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
 
 
 atexit.register(leave)  # It runs before the handlers of Ray and of the attachments, which were registered earlier.

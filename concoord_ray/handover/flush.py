@@ -6,7 +6,7 @@ import time
 
 from concoord_ray.client.calls import Sleeper
 from concoord_ray.client.client import Client
-from concoord_ray.cluster import archiving
+from concoord_ray.cluster import archive_requests
 from concoord_ray.errors import (
     ArchiveUnavailable,
     ConfigurationError,
@@ -26,7 +26,7 @@ def await_archive(client: Client, timeout_s: float) -> None:
     if not client.boot.config.archive:
         raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
     slot, sleeper = client.call(Flush(), timeout_s=timeout_s), Sleeper()
-    while (report := archiving.best_report(client.directory.members)) is None or report.checked_slot < slot:
+    while (report := archive_requests.best_report(client.directory.members)) is None or report.checked_slot < slot:
         if report is not None and report.is_released:
             return
         if client.is_closed or (report is not None and report.fenced):

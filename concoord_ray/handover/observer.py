@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from typing_extensions import override
 
 from concoord_ray.archive.chain import Chain, time_text
-from concoord_ray.archive.link import ChainLink, Successor
+from concoord_ray.archive.manifest import ChainLink, Successor
 from concoord_ray.archive.ownership import DesiredState, Facts, Reason, Writing
-from concoord_ray.caller.attachment import attachment_to, cluster_label
-from concoord_ray.client.listings import all_uses
-from concoord_ray.cluster import archiving, records
+from concoord_ray.caller.ensemble_connection import attachment_to, cluster_label
+from concoord_ray.client.pagination import all_uses
+from concoord_ray.cluster import archive_requests, gcs
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
-from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import find_data
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
@@ -26,11 +26,11 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
 from concoord_ray.protocol.reports import Uses, decode_uses
 from concoord_ray.ray_private.cluster import draining_nodes
-from concoord_ray.roles.directory import ArchiveReport
+from concoord_ray.roles.member_directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.joining import JoinHandler
+    from concoord_ray.archive.join_requests import JoinHandler
     from concoord_ray.cluster.directory_watch import DirectoryWatch
 
 #: How many objects, and holders of each, are looked at; and how many holders a message names.
@@ -51,9 +51,9 @@ def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | No
 
 
 def _find_offers(plan: Plan) -> list[Successor]:
-    from concoord_ray.archive.joining import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
+    from concoord_ray.archive.join_requests import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
 
-    return find_offers(archiving.chain_of(plan).bucket, plan.run_id)
+    return find_offers(archive_requests.chain_of(plan).bucket, plan.run_id)
 
 
 def is_guest_starting(plan: Plan) -> bool:
@@ -180,10 +180,10 @@ class Observation(Facts):
         """The report of this cluster's leader on the archive."""
         run, watch = self._run, self._observer.watch
         if run and watch and run.layout and run.is_owner and watch.plan.run_id == run.plan.run_id:
-            listed = archiving.best_report(watch.reports(run.layout).values())
+            listed = archive_requests.best_report(watch.reports(run.layout).values())
             if listed is not None and listed.is_working and not listed.is_ending:
                 return listed
-        return archiving.find_report(self._plan)
+        return archive_requests.find_report(self._plan)
 
     @property
     @override
@@ -229,7 +229,7 @@ class Observation(Facts):
     @override
     def delays_drain(self) -> bool:
         """A drain by Ray itself has no timeout that could be waited for."""
-        patience_s = min(map(records.drain_patience_s, draining_nodes() | records.drained_nodes()), default=0.0)
+        patience_s = min(map(gcs.drain_patience_s, draining_nodes() | gcs.drained_nodes()), default=0.0)
         return time.monotonic() - (self._observer.drained_since_s or 0.0) < patience_s and self._may_hold("")
 
     @property

@@ -8,10 +8,10 @@ Each module imports only from those below it:
 - ``families``: creates the objects for the keys that a command needs.
 - ``lifecycle``: creates, upgrades and deletes objects.
 - ``quarantine``: applies the verdicts on faulty user code.
-- ``freezing``: suspends an object or freezes a whole group, and undoes that.
+- ``quarantine_modes``: suspends an object or freezes a whole group, and undoes that.
 - ``snapshot``: turns the state into bytes, and back.
 - ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
 - ``state``: declares the state that all of these work on.
-- ``checkpoints``: decides which objects the replicas compare, and when.
+- ``state_digests``: decides which objects the replicas compare, and when.
 - ``reply_digests``: computes digests of replies, and checks them against the leader's.
 """

@@ -28,9 +28,9 @@ from concoord_ray.errors import (
     Overloaded,
     ResultTooLarge,
 )
-from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.machine.state import ReplicatedState, StoredState
+from concoord_ray.machine.state_digests import note_run
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
 from concoord_ray.protocol.callers import Scope
@@ -58,15 +58,15 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
-from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised
 from concoord_ray.store.deadlines import ON_HOLD_NS
 from concoord_ray.store.groups import Group, InboundReferences, TableEffects, object_id_of
 from concoord_ray.store.idempotency_keys import UsedKey, WaitingKey
+from concoord_ray.store.object_table import ObjectTable, raised, refuse, run, value
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session, candidates, new_answer
-from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
 _CANCELLED = CallCancelled(
     "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "

@@ -19,16 +19,16 @@ from msgspec.structs import replace
 
 from concoord_ray.errors import NoSuchObject, ObjectExists
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.checkpoints import note_run
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import Quarantines
+from concoord_ray.machine.state_digests import note_run
 from concoord_ray.protocol.commands import Command, Create, FaultKind
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.families import FamilyKey, keyed_name
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.store.groups import Record
+from concoord_ray.store.object_table import refuse
 from concoord_ray.store.sessions import Answer, Session
-from concoord_ray.store.table import refuse
 
 
 class Families:

@@ -16,15 +16,15 @@ from typing import Any
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.freezing import keep_release
+from concoord_ray.machine.quarantine_modes import keep_release
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.commands import REFUSED, RULES_0_1, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.store.idempotency_keys import UsedKey, WaitingKey
+from concoord_ray.store.object_table import FAMILY_METHODS, raised, refuse, value
 from concoord_ray.store.sessions import Answer, Session
-from concoord_ray.store.table import FAMILY_METHODS, raised, refuse, value
 
 #: Takes (session, seq, object id, method, result), and returns the call's answer. Returns None if the call is parked or
 #: answered already.

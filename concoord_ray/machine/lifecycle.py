@@ -18,9 +18,9 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.checkpoints import note_run
-from concoord_ray.machine.freezing import is_suspended
 from concoord_ray.machine.quarantine import Quarantines
+from concoord_ray.machine.quarantine_modes import is_suspended
+from concoord_ray.machine.state_digests import note_run
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
@@ -42,8 +42,8 @@ from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.families import split_name
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.store.groups import Record, object_id_of
+from concoord_ray.store.object_table import no_such_id, raised, refuse, value
 from concoord_ray.store.sessions import Answer, Session
-from concoord_ray.store.table import no_such_id, raised, refuse, value
 from concoord_ray.store.upgrade import is_needed
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.freezing import adopt, freeze, is_frozen, is_suspended, keep_release, suspend, thaw
+from concoord_ray.machine.quarantine_modes import adopt, freeze, is_frozen, is_suspended, keep_release, suspend, thaw
 from concoord_ray.machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
 from concoord_ray.pickling import values
 from concoord_ray.pickling.state import named
@@ -54,10 +54,10 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.families import split_name
-from concoord_ray.runtime.introspection import summary_of
+from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.store.groups import Record, object_id_of
+from concoord_ray.store.object_table import ObjectTable, no_such_id, raised, refuse, value
 from concoord_ray.store.sessions import Answer
-from concoord_ray.store.table import ObjectTable, no_such_id, raised, refuse, value
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)

@@ -24,8 +24,8 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.store.holders_and_waiters import in_use, page_in_use, uses, wait_graph
+from concoord_ray.store.object_table import no_such, no_such_id, refuse, value
 from concoord_ray.store.sessions import Answer
-from concoord_ray.store.table import no_such, no_such_id, refuse, value
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:

@@ -18,10 +18,10 @@ from concoord_ray.pickling.comparing import ResultSampler
 from concoord_ray.pickling.digest import PLAIN
 from concoord_ray.pickling.exceptions import error_summary
 from concoord_ray.protocol.commands import FaultKind, MethodFlag, Outcome, ReplyDigests, Verdict, encode_plain
-from concoord_ray.runtime.introspection import identity
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.store.groups import Group, Record
+from concoord_ray.store.object_table import ObjectTable
 from concoord_ray.store.sessions import Answer
-from concoord_ray.store.table import ObjectTable
 
 #: The digest of a result covers at most this many of the values in it, unless it is a flat list, tuple or dict.
 _RESULT_BUDGET = 64

@@ -2,9 +2,9 @@
 
 A snapshot has four parts: the magic and the format's number; a header (``protocol.snapshots``); the **core**; and the
 pickled data of each group (``store.group_data``). Header and core are MessagePack, so reading them runs no user code.
-The core has the ``StoredState``, the objects' names, and the pickles of their classes (``store.code``). A group that
-cannot be loaded stays pickled, and later snapshots carry its bytes unchanged. Whoever stores or sends a snapshot checks
-that its bytes are intact.
+The core has the ``StoredState``, the objects' names, and the pickles of their classes (``store.user_code``). A group
+that cannot be loaded stays pickled, and later snapshots carry its bytes unchanged. Whoever stores or sends a snapshot
+checks that its bytes are intact.
 
 A group that cannot be pickled does not fail the snapshot. It is stored with a **gap**: with None in place of values
 such as generators, or else without data. A group with a gap is never loaded as it is, but an upgrade can start from it.
@@ -39,12 +39,12 @@ from concoord_ray.protocol.snapshots import (
     split_header,
 )
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.introspection import identity, summary_of
 from concoord_ray.runtime.limits import is_out_of_memory
-from concoord_ray.store.code import Code, Library, StoredCode
+from concoord_ray.runtime.safe_repr import identity, summary_of
 from concoord_ray.store.group_data import Reader, Writer
 from concoord_ray.store.groups import Deleted, Frozen, Group, Record, Stub, Suspension, TableEffects, object_id_of
-from concoord_ray.store.table import ObjectTable
+from concoord_ray.store.object_table import ObjectTable
+from concoord_ray.store.user_code import Code, Library, StoredCode
 
 _CORE_LENGTH = struct.Struct(">Q")
 #: The header names at most this many gaps, and the reason for one is at most this long.

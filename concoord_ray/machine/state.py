@@ -26,8 +26,8 @@ from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.families import Rounds
 from concoord_ray.store.groups import Group, InboundReferences, Stub
 from concoord_ray.store.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
+from concoord_ray.store.object_table import ObjectTable
 from concoord_ray.store.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
-from concoord_ray.store.table import ObjectTable
 
 #: The id of an object, and the index of a target in the data of that object's group.
 TargetKey = tuple[int, int]

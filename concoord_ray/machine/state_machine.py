@@ -26,15 +26,15 @@ from concoord_ray.errors import (
 )
 from concoord_ray.machine import snapshot
 from concoord_ray.machine.calls import Calls, as_reply
-from concoord_ray.machine.checkpoints import begin_anew, checkpoint
 from concoord_ray.machine.families import Families
-from concoord_ray.machine.freezing import freeze, keep_release
 from concoord_ray.machine.idempotent_calls import IdempotentCalls
 from concoord_ray.machine.idle_keys import IdleKeys
 from concoord_ray.machine.lifecycle import Lifecycle
 from concoord_ray.machine.quarantine import CannotExecute, Quarantines, unreadable_fault
+from concoord_ray.machine.quarantine_modes import freeze, keep_release
 from concoord_ray.machine.reads import answer_read, uses_of_session
 from concoord_ray.machine.state import ReplicatedState
+from concoord_ray.machine.state_digests import begin_anew, checkpoint
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.callers import Owner
@@ -81,15 +81,15 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.generations import LOST_TOKENS, token_floor
+from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.store.group_data import saving
+from concoord_ray.store.object_table import ObjectTable, raised, refuse, run, value
 from concoord_ray.store.sessions import Answer, Session
-from concoord_ray.store.table import ObjectTable, raised, refuse, run, value
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24

@@ -7,7 +7,7 @@
   one ``closed``.
 - ``peers``: a ``Listener`` accepts connections, a ``Dialer`` keeps one connection open by dialing again, and ``Peers``
   holds all connections of a process.
-- ``blocking``: a connection for a thread that waits for each answer itself, without an event loop.
+- ``blocking_connection``: a connection for a thread that waits for each answer itself, without an event loop.
 - ``probe``: finds out, without the ensemble's secret, whether a member listens, and whether TLS settings match.
 
 Delivery is not guaranteed: what was in flight when a connection ended may or may not have arrived. Retries belong to

@@ -6,7 +6,7 @@ list. ``objects.Lock`` is the plain class, and ``concoord.Lock`` is a subclass o
 To add a primitive, copy ``CountDownLatch`` in ``events``, or a semaphore if callers *hold* what it grants, and give the
 copy its own tag in ``@stored``. A method calls ``effects.changing()`` before it changes anything, which refuses that in
 a read. ``runtime.context.Primitive`` has the hooks for timeouts, cancellations and ended sessions. ``@with_block``
-declares a ``with`` block, which ``client.blocks`` runs.
+declares a ``with`` block, which ``client.context_managers`` runs.
 
 Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
 """

@@ -28,7 +28,7 @@ from concoord_ray.objects.bases import (
     ShippedContainer,
     ShippedPrimitive,
 )
-from concoord_ray.pickling.sealed import SealedValue, for_reader, opened
+from concoord_ray.pickling.opaque_values import SealedValue, for_reader, opened
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored

@@ -18,7 +18,7 @@ from typing_extensions import TypeVar, override
 from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.watch_history import Watchable
-from concoord_ray.pickling.sealed import for_reader, opened
+from concoord_ray.pickling.opaque_values import for_reader, opened
 from concoord_ray.pickling.values import builtin_pickle
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Shape

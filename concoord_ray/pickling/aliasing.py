@@ -38,7 +38,7 @@ from types import CellType, MappingProxyType
 from typing import Any, NoReturn
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.introspection import identity, type_name
+from concoord_ray.runtime.safe_repr import identity, type_name
 
 Reducer = Callable[[Any], Any]
 

@@ -33,7 +33,7 @@ from concoord_ray.pickling.cloudpickle_private import (
 )
 from concoord_ray.pickling.code_versions import Version, sent_version, set_version
 from concoord_ray.pickling.enums import fill_enum, make_enum
-from concoord_ray.pickling.fields import as_instance_of, known_fields
+from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.values import (
     IMPORTED,
     KNOWN,

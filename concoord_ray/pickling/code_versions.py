@@ -56,8 +56,8 @@ from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
-from concoord_ray.runtime.introspection import annotations_of, identity
 from concoord_ray.runtime.methods import without_additions
+from concoord_ray.runtime.safe_repr import annotations_of, identity
 
 LruCache: type = type(functools.lru_cache(len))
 _MISSING = object()

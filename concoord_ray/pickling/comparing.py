@@ -2,7 +2,7 @@
 
 Both kinds of digest read an object by one rule, ``_ContentWalk.contents``. An object consists of all that its pickle
 would carry, with two exceptions. A cached property is no part of it. And an array, a table or a tensor consists of its
-items and labels, however they are stored (``libraries``).
+items and labels, however they are stored (``array_digests``).
 
 They differ in which mistake is the worse one:
 
@@ -34,12 +34,12 @@ import cloudpickle
 from typing_extensions import override
 
 from concoord_ray.pickling import random_generators
+from concoord_ray.pickling.array_digests import READERS, SAMPLE_READERS, Items, counts_as
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.code_versions import goes_by_value, name_of
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
-from concoord_ray.pickling.libraries import READERS, SAMPLE_READERS, Items, counts_as
-from concoord_ray.runtime.introspection import identity, summary_of, type_name
 from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
 #: What it costs to read any items of an array, however few, in units of the budget.
 _CUT_COST = 16
@@ -62,7 +62,7 @@ class Unreadable(ValueError):
 class _ContentWalk(Walk):
     """A walk that reads objects by the rule of this module."""
 
-    #: The function of ``libraries`` for each class that was met, by the identity of the class.
+    #: The function of ``array_digests`` for each class that was met, by the identity of the class.
     _readers: dict[int, Callable[[Any], list[Any]] | None]
     _readers_by_name = READERS
 
@@ -121,7 +121,7 @@ class _ContentWalk(Walk):
 
 
 def _reader_of(cls: type, readers: dict[str, Callable[[Any], list[Any]]]) -> Callable[[Any], list[Any]] | None:
-    """Return the function of ``libraries`` for a class. None if it has none, or a user's subclass pickles itself."""
+    """Return the function of ``array_digests`` for a class. None if it has none, or a user's subclass pickles itself."""
     pickled_by: set[str] = set()
     for base in cls.__mro__:
         package, _, name = type_name(base).partition(".")

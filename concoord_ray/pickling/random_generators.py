@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any
 
-from concoord_ray.runtime.introspection import identity, type_name
+from concoord_ray.runtime.safe_repr import identity, type_name
 
 #: The names of the types of generators, without their modules.
 TYPE_NAMES = frozenset({"Random", "RandomState", "Generator"})

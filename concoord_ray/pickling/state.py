@@ -31,7 +31,7 @@ from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.runtime.introspection import identity, summary_of, type_name
+from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
 _OURS = __name__.partition(".")[0] + "."
 #: An error shows this many characters from each end of a long path to an attribute.
@@ -105,7 +105,7 @@ class DroppingPickler(StatePickler):
     """
 
     def __init__(self, dropped: list[type], *arguments: Any) -> None:
-        """The types of the dropped values are appended to ``dropped``. ``arguments`` go to the next base class."""
+        """The types of the dropped values are appended to ``dropped``. ``constructor_arguments`` go to the next base class."""
         super().__init__(*arguments)
         self._dropped = dropped
 

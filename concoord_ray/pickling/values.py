@@ -75,15 +75,15 @@ from concoord_ray.pickling.code_versions import (
     where_used,
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
-from concoord_ray.pickling.fields import as_instance_of, known_fields
+from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
-from concoord_ray.runtime.introspection import annotations_of, identity, text_of
 from concoord_ray.runtime.methods import without_additions
+from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 
 _PROTOCOL = 5
 #: The first byte of a pair in MessagePack. No pickle begins with it.

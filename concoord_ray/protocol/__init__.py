@@ -64,7 +64,7 @@ Waiting calls:
 - R18. After each command, waiting ``@when`` calls whose guards hold execute in order of arrival, until no guard holds.
   Guards change nothing. A guard that raises answers its caller with the error.
 - R19. Fencing tokens come from one counter for the whole ensemble, which starts higher after each recovery
-  (``generations``). They never repeat or fall, even if a lock is deleted and created again.
+  (``fencing_tokens``). They never repeat or fall, even if a lock is deleted and created again.
 
 Faults of user code:
 

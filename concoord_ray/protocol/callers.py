@@ -41,7 +41,7 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 @stored("BlockId")
 class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The block that a call belongs to. ``client.block_context`` says which block that is."""
+    """The block that a call belongs to. ``client.current_grant`` says which block that is."""
 
     #: The name of the caller that has entered the block.
     holder: str

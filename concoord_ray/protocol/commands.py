@@ -706,7 +706,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     name: str | None
     class_name: str
     methods: dict[str, int]
-    #: The constructor's arguments as text, by name (``pickling.arguments``).
+    #: The constructor's arguments as text, by name (``pickling.constructor_arguments``).
     given: dict[str, str] = {}
     about: About = About()
     #: 1 at first, and one more with each upgrade.

@@ -1,6 +1,6 @@
 """Saved state is a snapshot and the decided log after it, whether it comes from a disk, a backup or an archive.
 
-``cluster.restoring`` turns saved state into a snapshot with nothing to replay.
+``cluster.initial_snapshot`` turns saved state into a snapshot with nothing to replay.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.commands import Batch, ReplyDigests, Verdict, decode_outline, encode_message
-from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import header
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
@@ -52,7 +52,7 @@ class SavedState(msgspec.Struct, frozen=True):
         return self.first_slot + len(self.values)
 
     def extended(self, segments: Iterable[Segment], origin: str) -> SavedState:
-        """Return this state with the slots of ``segments``, which may overlap it and one another.
+        """Return this state with the slots of ``log_segments``, which may overlap it and one another.
 
         Raises StorageCorrupt, which names ``origin``, if slots are missing or are another ensemble's.
         """

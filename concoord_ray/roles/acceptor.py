@@ -28,9 +28,9 @@ from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
-from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
+from concoord_ray.roles.messaging import Participant, ParticipantHandler, PeerSender, begin_again_if_free
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
-from concoord_ray.roles.participant import Participant, ParticipantHandler, PeerSender, begin_again_if_free
 from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)

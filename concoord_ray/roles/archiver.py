@@ -1,8 +1,8 @@
 """Upload a leader's log and snapshots to the archive.
 
-``archive.writer`` decides what to write, and this module makes the requests to the object storage. They run in threads,
-and no step of the replica waits for one. A link, a snapshot and a deletion may be under way at once, so that a large
-snapshot does not hold up the log.
+``archive.upload_policy`` decides what to write, and this module makes the requests to the object storage. They run in
+threads, and no step of the replica waits for one. A link, a snapshot and a deletion may be under way at once, so that a
+large snapshot does not hold up the log.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.archive.chain import Chain, fenced_name, time_text
-from concoord_ray.archive.link import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
-from concoord_ray.archive.writer import ChainWriter
+from concoord_ray.archive.manifest import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
+from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.disk.files import directory_of, write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.segments import Segment
-from concoord_ray.roles.directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
+from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.roles.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
+from concoord_ray.roles.messaging import Participant
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
-from concoord_ray.roles.participant import Participant
 from concoord_ray.serving.service import Service
 from concoord_ray.serving.snapshot_transfer import Snapshot
 

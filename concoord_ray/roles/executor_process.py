@@ -24,8 +24,8 @@ from concoord_ray.net.frames import Attached, FrameParser, cut, frames
 from concoord_ray.protocol.commands import LARGE_BYTES, encode_message
 from concoord_ray.protocol.execution_marker import SIZE_BYTES, Position, position_in
 from concoord_ray.protocol.executor_messages import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
-from concoord_ray.roles.directory import Boot
-from concoord_ray.roles.memory import MemoryUse, memory_use
+from concoord_ray.roles.member_directory import Boot
+from concoord_ray.roles.memory_monitor import MemoryUse, memory_use
 from concoord_ray.roles.process_priority import make_expendable
 
 #: The executor's program. It takes over the replica's ``sys.path``, to find this package and the users' libraries.

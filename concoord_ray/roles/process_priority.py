@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.roles.memory import limit_bytes
+from concoord_ray.roles.memory_monitor import limit_bytes
 
 _PROC = Path("/proc")
 #: The unit of ``oom_score_adj`` is a thousandth of the memory, and this is its highest value.

@@ -17,8 +17,8 @@ import time
 from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.participant import SILENT_AFTER_S, Participant, ParticipantHandler, exit_broken
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
+from concoord_ray.roles.messaging import SILENT_AFTER_S, Participant, ParticipantHandler, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)

@@ -25,9 +25,9 @@ from typing_extensions import override
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.link import Successor
+from concoord_ray.archive.manifest import Successor
 from concoord_ray.disk.files import SnapshotFiles, open_furthest
-from concoord_ray.disk.scratch import ScratchSnapshots
+from concoord_ray.disk.temp_storage import ScratchSnapshots
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageFailed
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.peers import Peers
@@ -40,18 +40,18 @@ from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.roles.archiver import Archiver
-from concoord_ray.roles.directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
-from concoord_ray.roles.memory import MemoryUse
-from concoord_ray.roles.metrics import Meter
-from concoord_ray.roles.monitor import ReplicaMonitor
-from concoord_ray.roles.participant import (
+from concoord_ray.roles.log_writer import StoredLog
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
+from concoord_ray.roles.memory_monitor import MemoryUse
+from concoord_ray.roles.messaging import (
     FailStop,
     Participant,
     ParticipantHandler,
     PeerSender,
     begin_again_if_free,
 )
-from concoord_ray.roles.stored_log import StoredLog
+from concoord_ray.roles.metrics import Meter
+from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 from concoord_ray.serving.service import Service, ToClient

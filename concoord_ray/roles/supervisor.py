@@ -4,7 +4,7 @@ Once a second the executor forks a **standby**: a sleeping copy of itself, which
 The supervisor keeps the log from the standby's slot on. When the executor is lost, the standby takes its place and
 replays that log, up to the slot at fault. There it waits for a verdict in the log, or for another replica's snapshot.
 So the rollback itself needs no snapshot, no disk and no other replica. Code that takes too much memory
-(``roles.memory``) is killed, and then treated like code that has crashed.
+(``roles.memory_monitor``) is killed, and then treated like code that has crashed.
 
 Snapshots are taken by another fork, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
 But a fork has none of a library's threads, and polars waits for them for ever. Once a fork has got stuck like that, the
@@ -50,10 +50,10 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
-from concoord_ray.roles.directory import Boot
 from concoord_ray.roles.executor_process import ExecutorProcess
-from concoord_ray.roles.memory import MemoryGrowth, MemoryUse
-from concoord_ray.roles.participant import FailStop
+from concoord_ray.roles.member_directory import Boot
+from concoord_ray.roles.memory_monitor import MemoryGrowth, MemoryUse
+from concoord_ray.roles.messaging import FailStop
 from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.serving.snapshot_transfer import Snapshot
 

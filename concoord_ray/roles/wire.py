@@ -44,7 +44,7 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
-from concoord_ray.roles.directory import AskDirectory, Directory, Moved, Report
+from concoord_ray.roles.member_directory import AskDirectory, Directory, Moved, Report
 
 
 class WatchProcess(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_field="type"):

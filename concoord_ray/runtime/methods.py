@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from concoord_ray.errors import ConfigurationError, IdempotencyError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo, Shape
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.introspection import read_signature
+from concoord_ray.runtime.safe_repr import read_signature
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _C = TypeVar("_C", bound=type)
@@ -170,8 +170,8 @@ def gives_back(method: _F) -> _F:
 def stores(**shapes: Shape) -> Callable[[_C], _C]:
     """Declare the parameters whose values a shipped class only stores, in all its methods that have them.
 
-    The class gets these values sealed (see ``pickling.sealed``). It must return them through ``for_reader``, or inside
-    a record of ``protocol.payloads``, and look at them only through ``opened``.
+    The class gets these values sealed (see ``pickling.opaque_values``). It must return them through ``for_reader``, or
+    inside a record of ``protocol.payloads``, and look at them only through ``opened``.
     """
 
     def declare(cls: _C) -> _C:

@@ -24,7 +24,6 @@ from concoord_ray.protocol.commands import (
     WaitParameters,
 )
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.introspection import read_signature
 from concoord_ray.runtime.methods import (
     COMMAND,
     getter,
@@ -34,6 +33,7 @@ from concoord_ray.runtime.methods import (
     static,
     stored_shapes,
 )
+from concoord_ray.runtime.safe_repr import read_signature
 
 _T = TypeVar("_T")
 

@@ -53,7 +53,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.executor_results import Applied, DigestReport, Divergence, Reinstall, too_large
-from concoord_ray.protocol.generations import token_floor
+from concoord_ray.protocol.fencing_tokens import token_floor
 from concoord_ray.protocol.messages import (
     Busy,
     HandingOver,
@@ -68,8 +68,8 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
 )
 from concoord_ray.protocol.saved_state import value_with
+from concoord_ray.serving.leadership_transfer import SlowLink, Stall
 from concoord_ray.serving.snapshot_transfer import StateKeeping, StateMessage
-from concoord_ray.serving.stalls import SlowLink, Stall
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32

@@ -24,7 +24,7 @@ from concoord_ray.protocol.executor_results import DigestReport, Divergence, Rei
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.serving.catching_up import Lag
 from concoord_ray.serving.divergence import REMEMBERED, Comparison, of_replies
-from concoord_ray.serving.verdicts import Verdicts
+from concoord_ray.serving.quarantine_proposals import Verdicts
 
 logger = logging.getLogger(__name__)
 
@@ -258,7 +258,7 @@ class SnapshotSchedule:
         self.durable_slot = 0
         #: A snapshot is due until ``durable_slot`` has reached this one.
         self.wanted_slot = 0
-        #: Whether the last snapshot was removed or could not be written, and there is room now (``disk.scratch``).
+        #: Whether the last snapshot was removed or could not be written, and there is room now (``disk.temp_storage``).
         self.is_missing = False
         self._least_bytes = config.snapshot_log_bytes
         self._most_bytes = config.max_log_bytes // _PARTS_OF_FULL_LOG

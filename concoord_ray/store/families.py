@@ -15,7 +15,7 @@ import msgspec
 from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_1, RULES_0_2
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Primitive, current
-from concoord_ray.runtime.introspection import identity, read_signature
+from concoord_ray.runtime.safe_repr import identity, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
 _IMMUTABLE = PLAIN_TYPES | {object}

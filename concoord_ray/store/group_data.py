@@ -11,7 +11,7 @@ Where the data refer to code, they contain (id of the ``Code``, reference). The 
 way are the **exports** of the ``Code``. A reference is one of:
 
 - ``("class", version id, "module:Class", fields)``
-- ``("part", name)``: a function, or the value of a variable; see ``code.Parts``
+- ``("part", name)``: a function, or the value of a variable; see ``user_code.Parts``
 - ``("globals", name)``: the globals of a function that a method has created
 """
 
@@ -52,11 +52,11 @@ from concoord_ray.runtime.context import (
     entered,
 )
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.introspection import identity
 from concoord_ray.runtime.limits import deep_stack
 from concoord_ray.runtime.methods import static
-from concoord_ray.store.code import Code, Library, Parts, StoredCode, state_in_code
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.store.groups import Group, Record, object_id_of
+from concoord_ray.store.user_code import Code, Library, Parts, StoredCode, state_in_code
 
 Reference = tuple[Any, ...]
 #: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).

@@ -26,10 +26,10 @@ from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Effects, Primitive
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.introspection import identity
-from concoord_ray.store.code import Code
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.sessions import Answer, RevocableGrant, Session
+from concoord_ray.store.user_code import Code
 
 #: A group is first searched for unreachable objects after this many of its objects were deleted or lost their last
 #: handle.

@@ -27,20 +27,20 @@ from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
 from concoord_ray.pickling.digest import digest
-from concoord_ray.pickling.fields import defaults_of, has_fixed_layout, with_defaults
-from concoord_ray.pickling.sealed import GroupTable, SealedValue
+from concoord_ray.pickling.opaque_values import GroupTable, SealedValue
+from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import RULES_0_2, FaultKind, Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
-from concoord_ray.runtime.introspection import identity, read_signature
+from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
-from concoord_ray.store.code import LOCAL, Code, Library, whole_digest
 from concoord_ray.store.families import Blueprint
 from concoord_ray.store.group_data import Loaded, Reader, Reference, Writer, removed_method
 from concoord_ray.store.groups import Group, InboundReferences, Record, Stub
+from concoord_ray.store.user_code import LOCAL, Code, Library, whole_digest
 
 #: A budget so large that a digest covers the whole value instead of a sample.
 _UNLIMITED = 1 << 40
@@ -149,7 +149,7 @@ def _migrated(
 
 
 def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
-    """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``code``."""
+    """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``user_code``."""
     before = record.info.about
     is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
     version = record.info.version + (_migrates(record, command) or not is_same)

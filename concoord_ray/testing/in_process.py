@@ -18,22 +18,22 @@ from weakref import WeakSet
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.api import module_handles
+from concoord_ray.api import import_time_handles
 from concoord_ray.api.ensemble import kill_session
-from concoord_ray.caller.attachment import Attachment, standing_in
+from concoord_ray.caller.ensemble_connection import Attachment, standing_in
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.client import Client
-from concoord_ray.cluster.records import Plan
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import REFUSED, Call, encode_message
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.member_directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.mocks import sharing_mocks
-from concoord_ray.testing.refs import LocalRef, known_to_ray
+from concoord_ray.testing.object_refs import LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
 
 #: Very long timeouts, so that a process that is paused at a breakpoint loses neither its session nor its leader.
@@ -270,6 +270,6 @@ def local(**settings: Any) -> Iterator[LocalEnsemble]:
         standing_in(ensembles),
         known_to_ray(),
         sharing_mocks(),
-        module_handles.created_again(in_every_ensemble=True),
+        import_time_handles.created_again(in_every_ensemble=True),
     ):
         yield LocalEnsemble(ensembles.clock)

@@ -14,7 +14,7 @@ from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ENTROPY_BYTES, RULES_VERSION, Acknowledge, Batch, Entry
-from concoord_ray.protocol.generations import next_generation
+from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage

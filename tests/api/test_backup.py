@@ -11,7 +11,7 @@ import ray
 
 from concoord_ray.api import recovery
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, gcs
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
 from concoord_ray.machine.state_machine import StateMachine
 
@@ -33,7 +33,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
     monkeypatch.setattr(recovery, "attachment_to", lambda _: attachment)
     monkeypatch.setattr(recovery, "_current_run", lambda _: attachment)
-    monkeypatch.setattr(records, "check_is_owner", lambda *_: None)
+    monkeypatch.setattr(gcs, "check_is_owner", lambda *_: None)
     monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
     return caught
 

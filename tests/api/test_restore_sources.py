@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.api.restore_sources import backup_writer, checked_time, read_source
-from concoord_ray.cluster.restoring import unobserved
+from concoord_ray.cluster.initial_snapshot import unobserved
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.machine.state_machine import StateMachine
 from tests.disk.pieces import flip

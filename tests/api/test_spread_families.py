@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
 from concoord_ray.client.client import Client
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.testing import LocalEnsemble

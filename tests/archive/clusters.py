@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
-from concoord_ray.archive.link import ChainLink, Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import ChainLink, Contact, LinkKind, RunInfo, Successor
 from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,

@@ -20,7 +20,7 @@ import pytest
 from concoord_ray.archive import bucket as module
 from concoord_ray.archive.bucket import Bucket, checked_url
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import RunInfo
+from concoord_ray.archive.manifest import RunInfo
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from tests.support.s3 import S3Server, s3_server
 

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of, time_text
-from concoord_ray.archive.contents import list_archives
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
+from concoord_ray.archive.listing import list_archives
+from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.commands import Batch, encode_message
-from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 
 RUN = RunInfo("run", "e", 0, "e", 1, "3.11")

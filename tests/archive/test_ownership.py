@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.archive import ownership
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo, Successor
 from concoord_ray.archive.ownership import (
     Begin,
     ClaimAfter,

@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from concoord_ray.archive import point_in_time
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.link import LinkKind, RunInfo, encode_link
+from concoord_ray.archive.manifest import LinkKind, RunInfo, encode_link
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import Batch, encode_message
-from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.log_segments import Segment
 
 RUN = RunInfo("run", "e", 0, "e", 1, "3.11")
 DAY_S = 86_400

@@ -19,7 +19,7 @@ import ray
 import uvloop
 
 import concoord_ray as concoord
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.client import Hints
 from concoord_ray.client.leader_client import LeaderClient

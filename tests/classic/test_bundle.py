@@ -10,7 +10,7 @@ import pytest
 
 from concoord_ray.classic import proxy
 from concoord_ray.classic.bundle import write_bundle
-from concoord_ray.classic.ticket import Endpoint
+from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.user_classes import load_class
 from concoord_ray.errors import ConfigurationError
 from tests.support.members import members

@@ -32,6 +32,7 @@ from moto import mock_aws
 from concoord_ray import objects
 from concoord_ray.classic import nameserver, proxy
 from concoord_ray.classic.endpoints import Listing, Served
+from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.nameserver import (
     EnsembleWatch,
     Master,
@@ -42,13 +43,12 @@ from concoord_ray.classic.nameserver import (
     records_of,
 )
 from concoord_ray.classic.proxy import Proxy
-from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.cli import main
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Lookup
-from concoord_ray.roles.directory import Directory
+from concoord_ray.roles.member_directory import Directory
 from tests.support.members import Members, members
 
 PATIENCE_S = 20.0

@@ -21,8 +21,8 @@ import pytest
 
 from concoord_ray import objects
 from concoord_ray.classic import proxy
+from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.proxy import Proxy, connect
-from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.errors import (
     ConfigurationError,
     GrantLost,

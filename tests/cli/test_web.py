@@ -13,7 +13,7 @@ import pytest
 
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cli.web import PageData, Server
-from concoord_ray.cluster.records import LoggedEvent
+from concoord_ray.cluster.gcs import LoggedEvent
 from concoord_ray.errors import ConfigurationError, QuorumLost
 
 PATIENCE_S = 20.0

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import Encoded, PendingCall, portable, unpack
 from concoord_ray.client.client import Client
-from concoord_ray.client.tracker import CallTracker
 from concoord_ray.errors import CallTimeout, ConcoordError, SessionExpired
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import Role

@@ -18,9 +18,9 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, encode_plain
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.roles.directory import Directory, MemberReport, ProcessInfo, gateway_index
+from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
-from tests.client.test_tracker import Process, acquire
+from tests.client.test_call_tracker import Process, acquire
 from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.usefixtures("sent")

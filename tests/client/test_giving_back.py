@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.client.blocks import ContextManager
+from concoord_ray.client.context_managers import ContextManager
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, SessionExpired
 from concoord_ray.objects import Condition, Lock, Queue, RLock, Semaphore
 from tests.integration.waiting import until

@@ -14,9 +14,9 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Leading, NotLeader
-from concoord_ray.roles.directory import MembersChanged, Moved
+from concoord_ray.roles.member_directory import MembersChanged, Moved
+from tests.client.test_call_tracker import Process, acquire
 from tests.client.test_late_timeouts import Caller
-from tests.client.test_tracker import Process, acquire
 from tests.support.roles import LEADER, NoDiscovery, Sent
 
 

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client import tracker
+from concoord_ray.client import call_tracker
 from concoord_ray.client.calls import PARKS, PendingCall
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.commands import Cancel, EndWait
 from concoord_ray.protocol.messages import HeldUp
-from tests.client.test_tracker import Process, acquire
+from tests.client.test_call_tracker import Process, acquire
 from tests.support.roles import Sent
 
 
@@ -25,7 +25,7 @@ class Caller(Process):
     def __init__(self, sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = time.monotonic()
         self._timers: list[tuple[float, Callable[[], None]]] = []
-        monkeypatch.setattr(tracker, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        monkeypatch.setattr(call_tracker, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         monkeypatch.setattr(asyncio, "get_running_loop", lambda: self)
         super().__init__(sent, cancel_timeout_s=3.0)
 

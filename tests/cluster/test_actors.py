@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 import ray
 
-from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.records import Plan
+from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Role, View
 
@@ -67,7 +67,7 @@ def test_acceptors_and_registries_import_neither_the_state_machine_nor_the_clien
 def test_a_member_finds_the_first_view(monkeypatch: pytest.MonkeyPatch, is_announced: bool) -> None:
     view = View(0, (), ())
     answers = iter((None, view))
-    monkeypatch.setattr(records, "find_valid_view", lambda _: next(answers))
+    monkeypatch.setattr(gcs, "find_valid_view", lambda _: next(answers))
     monkeypatch.setattr(actors, "_VIEW_POLL_S", 3600.0 if is_announced else 0.01)
     discovery = actors.RayDiscovery(Plan("default", "an id", b"secret", Config()).boot(Role.ACCEPTOR, 0))
     if is_announced:

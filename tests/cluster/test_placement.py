@@ -31,7 +31,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View, position_of
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.member_directory import MemberReport
 
 
 class World:

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 import ray
 
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
-from concoord_ray.cluster import actors, records, restart
+from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo
+from concoord_ray.cluster import actors, gcs, restart
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout
-from concoord_ray.cluster.records import Plan
 from concoord_ray.cluster.restart import (
     DiskScan,
     NodeData,
@@ -35,7 +35,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Joined, Member, Record, Role, View
 from concoord_ray.roles.acceptor import manifest_of
-from concoord_ray.roles.directory import Boot, MemberReport
+from concoord_ray.roles.member_directory import Boot, MemberReport
 from tests.disk.pieces import HIGH, accepted, flip, opened
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, proposed, view
 
@@ -185,7 +185,7 @@ def scan(disk: Disk) -> tuple[Finds, Finds]:
 @pytest.fixture
 def answers(monkeypatch: pytest.MonkeyPatch) -> Scans:
     scans = Scans()
-    monkeypatch.setattr(records, "find_plan", lambda _: None)
+    monkeypatch.setattr(gcs, "find_plan", lambda _: None)
     monkeypatch.setattr(restart, "_LOOK_AGAIN_S", 0.0)
     monkeypatch.setattr(restart, "_IN_USE_PATIENCE_S", 0.05)
     monkeypatch.setattr(restart, "_ask_nodes", scans.ask)
@@ -296,7 +296,7 @@ class Nodes:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *rounds: dict[str, list[NodeData] | Exception | None]) -> None:
         self._rounds = list(rounds)
         self._now: dict[str, list[NodeData] | Exception | None] = {}
-        monkeypatch.setattr(records, "find_plan", lambda _: None)
+        monkeypatch.setattr(gcs, "find_plan", lambda _: None)
         monkeypatch.setattr(restart, "_LOOK_AGAIN_S", 0.0)
         monkeypatch.setattr(restart, "_on", lambda node, _: SimpleNamespace(remote=lambda *_: node))
         for name in ("nodes", "wait", "get"):
@@ -406,7 +406,7 @@ def test_find_data_returns_none_without_data(tmp_path: Path, answers: Scans) -> 
 def test_find_data_returns_none_once_another_process_has_a_plan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(records, "find_plan", lambda _: "a plan")
+    monkeypatch.setattr(gcs, "find_plan", lambda _: "a plan")
     assert find_data(str(tmp_path), NAME, until_s=0.0) is None
 
 

@@ -12,15 +12,15 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.api import health as status
-from concoord_ray.cluster import monitoring, records
+from concoord_ray.cluster import gcs, monitoring
+from concoord_ray.cluster.gcs import Plan, Run, Starved
 from concoord_ray.cluster.placement import Layout, observed_in
-from concoord_ray.cluster.records import Plan, Run, Starved
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import executor_process
-from concoord_ray.roles.directory import Directory, MemberReport
+from concoord_ray.roles.member_directory import Directory, MemberReport
 from concoord_ray.roles.process_priority import CpuWaits
 from tests.integration.waiting import until
 from tests.machine.log import calling
@@ -103,7 +103,7 @@ def test_a_member_records_each_change_of_its_starvation_until_the_gcs_has_it(mon
 
     monkeypatch.setattr(monitoring, "_STARVATION_PERIOD_S", 0)
     monkeypatch.setattr(CpuWaits, "is_starved_since", is_starved_since)
-    monkeypatch.setattr(records, "set_starved", set_starved)
+    monkeypatch.setattr(gcs, "set_starved", set_starved)
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(monitoring.report_starvation(PLAN.boot(Role.REPLICA, 0), "a"))
     assert recorded == [False, True, True, False]

@@ -14,7 +14,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
-from concoord_ray.cluster.records import drained_nodes, find_events, find_layout, find_plan, mark_drained
+from concoord_ray.cluster.gcs import drained_nodes, find_events, find_layout, find_plan, mark_drained
 from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, require, run_isolated
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength, leader

@@ -286,7 +286,7 @@ def test_sqlite_syncs_every_commit_and_has_no_automatic_checkpoints(tmp_path: Pa
 
 
 def test_a_setting_that_sqlite_refuses_raises_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.disk.database._SETTINGS", (("journal_mode", "MEMORY", "wal"),))
+    monkeypatch.setattr("concoord_ray.disk.sqlite_table._SETTINGS", (("journal_mode", "MEMORY", "wal"),))
     with (
         pytest.raises(StorageFailed, match="answers 'memory' to journal_mode=MEMORY, not 'wal'"),
         opened(tmp_path / "d"),

@@ -9,7 +9,7 @@ import pytest
 
 from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, Watermark, read_votes, set_aside
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.database import log_of
+from concoord_ray.disk.sqlite_table import log_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Promised, Record, Role
 from tests.disk.pieces import HIGH, START, accepted, accepted_slots, crashed, opened, records

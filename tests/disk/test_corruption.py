@@ -15,7 +15,7 @@ import pytest
 
 from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, Watermark, read_watermark, set_aside
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.database import log_of
+from concoord_ray.disk.sqlite_table import log_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Record, Role, Truncated
 from tests.disk.pieces import HIGH, START, accepted, accepted_slots, crashed, flipped, opened, records

@@ -10,8 +10,8 @@ import pytest
 from concoord_ray.cluster import restart
 from concoord_ray.cluster.restart import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, Votes, Watermark, set_aside
-from concoord_ray.disk.database import sound_rows
 from concoord_ray.disk.files import DataDirectory, DirectoryLock, directories_of, is_locked
+from concoord_ray.disk.sqlite_table import sound_rows
 from concoord_ray.paxos.messages import Role
 from tests.disk.children import child
 from tests.disk.pieces import HIGH, accepted_slots, flip, opened

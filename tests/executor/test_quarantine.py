@@ -27,8 +27,8 @@ from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
 from concoord_ray.roles import executor_process
-from concoord_ray.roles.memory import MemoryUse
-from concoord_ray.roles.memory import memory_use as real_memory_use
+from concoord_ray.roles.memory_monitor import MemoryUse
+from concoord_ray.roles.memory_monitor import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
 from tests.integration.waiting import until
 from tests.machine.log import Handle, calling, creation, upgrading

@@ -32,7 +32,7 @@ from concoord_ray import objects
 from concoord_ray.executor.sandbox import SANDBOX, Sandbox
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.values import Counter
-from concoord_ray.pickling.sealed import seal
+from concoord_ray.pickling.opaque_values import seal
 from concoord_ray.protocol.commands import (
     ENTROPY_BYTES,
     RULES_0_1,

@@ -18,13 +18,13 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import Successor
+from concoord_ray.archive.manifest import Successor
 from concoord_ray.config import Config
 from concoord_ray.disk import files
 from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.files import read_file
 from concoord_ray.disk.log_files import read_saved
-from concoord_ray.machine import freezing
+from concoord_ray.machine import quarantine_modes
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.protocol import tags
@@ -32,7 +32,7 @@ from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
-from concoord_ray.store.table import refuse
+from concoord_ray.store.object_table import refuse
 from tests.disk.pieces import VIEW, opened
 from tests.executor.test_sandbox import runner
 from tests.formats import app
@@ -54,7 +54,7 @@ def each_of(paths: list[Path]) -> pytest.MarkDecorator:
 def restore(executor: StateMachine, data: bytes) -> None:
     executor.restore(data)
     for object_id in list(executor.state.unreadable):
-        freezing.freeze(executor.calls, object_id, FROZEN)
+        quarantine_modes.freeze(executor.calls, object_id, FROZEN)
 
 
 def batches_of(path: Path) -> list[bytes]:

@@ -26,7 +26,7 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import Contact, LinkKind, RunInfo, Successor
 from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
 from concoord_ray.client.idempotency_keys import call_key
@@ -37,11 +37,11 @@ from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.code_versions import ship_by_value
-from concoord_ray.pickling.sealed import seal
+from concoord_ray.pickling.opaque_values import seal
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, ObjectInfo, encode_message
-from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app

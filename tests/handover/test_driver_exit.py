@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import LinkKind
+from concoord_ray.archive.manifest import LinkKind
 from concoord_ray.handover import driver_exit
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import PATIENCE_S, until

@@ -12,12 +12,12 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.archive.joining import offer
-from concoord_ray.archive.link import Contact, Successor
+from concoord_ray.archive.join_requests import offer
+from concoord_ray.archive.manifest import Contact, Successor
 from concoord_ray.archive.ownership import DesiredState, Reason
-from concoord_ray.caller.attachment import attachment_to
-from concoord_ray.cluster import archiving
-from concoord_ray.cluster.records import Run
+from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.cluster import archive_requests
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.config import Config
 from concoord_ray.errors import QuorumLost
 from concoord_ray.handover import claiming, desired_state, observer
@@ -69,7 +69,7 @@ def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_
 ) -> None:
     concoord.init()
     plan = replace(attachment_to("default").plan, config=Config(archive=tmp_path.as_uri()))
-    bucket = archiving.chain_of(plan).bucket
+    bucket = archive_requests.chain_of(plan).bucket
     if is_announced:
         offer(bucket, plan.run_id, Successor("green"))
     ready = Successor("green", "guest", (Contact(Member(Role.REPLICA, 0, 1), "127.0.0.1", 1),))

@@ -24,7 +24,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api import resizing
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, gcs
 from tests.integration.waiting import until
 
 T = TypeVar("T")
@@ -265,7 +265,7 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
-    records.mark_drained(resizing.find_node(None), is_drained=False)
+    gcs.mark_drained(resizing.find_node(None), is_drained=False)
 
 
 def join_as_client() -> None:
@@ -273,9 +273,9 @@ def join_as_client() -> None:
 
 
 def has_run() -> bool:
-    return records.find_plan("default") is not None
+    return gcs.find_plan("default") is not None
 
 
 def has_members() -> bool:
-    run = records.find_record("default").run
+    run = gcs.find_record("default").run
     return run is not None and bool(actors.running_members(run.plan))

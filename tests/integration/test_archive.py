@@ -12,9 +12,9 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import LinkKind
-from concoord_ray.cluster import archiving
-from concoord_ray.protocol.generations import LOST_TOKENS
+from concoord_ray.archive.manifest import LinkKind
+from concoord_ray.cluster import archive_requests
+from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.support.s3 import s3_server
@@ -144,7 +144,7 @@ def test_local_disks_win_only_while_the_archive_goes_on_from_them(
 
     def crash() -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(archiving, "release", lambda *_: None)
+            patch.setattr(archive_requests, "release", lambda *_: None)
             concoord.shutdown(name, force=True)
 
     def add() -> int:

@@ -15,7 +15,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
-from concoord_ray.cluster import records
+from concoord_ray.cluster import gcs
 from concoord_ray.net.connection import Connection
 from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.net.peers import Dialer
@@ -70,7 +70,7 @@ def test_data_without_a_handshake_are_refused_and_never_unpickled(index: int, tm
 
 
 def test_the_wrong_secret_is_refused() -> None:
-    plan = records.find_plan("default")
+    plan = gcs.find_plan("default")
     assert plan is not None
     for member in members():
         assert member.address is not None
@@ -81,7 +81,7 @@ def test_the_wrong_secret_is_refused() -> None:
 
 def test_the_right_secret_is_accepted() -> None:
     """The control for the test above: only the secret differs."""
-    plan = records.find_plan("default")
+    plan = gcs.find_plan("default")
     assert plan is not None
     for member in members():
         assert asyncio.run(refusal(plan.ensemble, plan.secret, member)) == ""
@@ -107,7 +107,7 @@ class Silent:
 
 async def refusal(ensemble: str, secret: bytes, member: MemberStatus) -> str:
     """Connect to a member with a secret. Return the name of the error, empty if the member accepts."""
-    plan = records.find_plan("default")
+    plan = gcs.find_plan("default")
     assert plan is not None
     assert member.address is not None
     assert member.incarnation is not None

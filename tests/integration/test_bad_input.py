@@ -16,7 +16,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, gcs
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.connection import Connection
 from concoord_ray.net.handshake import Address, PeerIdentity
@@ -193,7 +193,7 @@ class Talker:
 
 
 def test_members_survive_invalid_messages_after_a_valid_handshake(mess: Handle[Any]) -> None:
-    plan = records.find_plan("default")
+    plan = gcs.find_plan("default")
     assert plan is not None
     nonsense = [
         b"\xff" * 100,
@@ -236,7 +236,7 @@ def test_members_survive_invalid_messages_after_a_valid_handshake(mess: Handle[A
 
 def assert_replicas_agree(name: str) -> None:
     """Compare the objects in a snapshot of every replica, taken when it has executed all that the leader has."""
-    plan = records.find_plan(name)
+    plan = gcs.find_plan(name)
     assert plan is not None
     concoord.list_objects(ensemble=name)
     replicas = await_all_alive(name).replicas

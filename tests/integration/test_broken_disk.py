@@ -20,7 +20,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import ConfigurationError, EnsembleStatus, MemberStatus, OutcomeUnknown, QuorumLost
 from concoord_ray.disk.acceptor_storage import FILE_NAME as DATABASE
-from concoord_ray.disk.database import log_of
+from concoord_ray.disk.sqlite_table import log_of
 from concoord_ray.protocol.execution_marker import SIZE_BYTES
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, kill, paused

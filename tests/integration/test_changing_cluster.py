@@ -20,7 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus
-from concoord_ray.cluster import actors, records
+from concoord_ray.cluster import actors, gcs
 from concoord_ray.ray_private.cluster import draining_nodes
 from tests.integration.machines import node_of, run_apart
 from tests.integration.members import leader
@@ -124,11 +124,11 @@ def growing_cluster() -> None:
     """From a lone head; the reconciler is killed during the first move."""
     with Nodes() as cluster:
         ensemble = concoord.init()
-        plan = records.find_plan("default")
+        plan = gcs.find_plan("default")
         assert plan is not None
         ready(tolerates=0)
         spot = cluster.add("--num-gpus=1", "--labels=ray.io/market-type=spot")
-        until(lambda: max(records.find_layout(plan).nodes) >= 100)
+        until(lambda: max(gcs.find_layout(plan).nodes) >= 100)
         ray.kill(actors.find_actor(plan.reconciler_name), no_restart=False)
         assert used(ready(tolerates=0)) == ids(cluster.head, spot)
         assert cluster.command("status", "--wait-ready", "--tolerate=1", "--timeout=1").returncode == 1
@@ -143,7 +143,7 @@ def growing_cluster() -> None:
             assert used(ready(tolerates=2)) == ids(cluster.head, spot, *workers)
             ensemble.resize(acceptors=3)
             assert cluster.command("drain", cluster.head.id[:8]).returncode == 0
-            assert cluster.head.id not in records.find_layout(plan).nodes.values()
+            assert cluster.head.id not in gcs.find_layout(plan).nodes.values()
             assert used(ready()) == ids(*workers)
         assert sum("moving members" in line for line in cluster.reconciler_log()) <= 5, "it flaps"
 

@@ -11,7 +11,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.attachment import attachments
+from concoord_ray.caller.ensemble_connection import attachments
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import kill, leader, paused

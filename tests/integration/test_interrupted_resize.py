@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cluster import records, restart
+from concoord_ray.cluster import gcs, restart
 from concoord_ray.disk.acceptor_storage import DurableStorage
 from concoord_ray.disk.files import is_locked
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Promised, PValue, Role, View, stop_sign
@@ -61,7 +61,7 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
 
     found = restart.find_data(str(tmp_path), first.name, until_s=time.monotonic() + INIT_TIMEOUT_S)
     assert found is not None
-    assert records.propose(found, records.find_record(first.name))  # Here the starting process died.
+    assert gcs.propose(found, gcs.find_record(first.name))  # Here the starting process died.
     third = own_ensemble("growing", storage=str(tmp_path))
     assert concoord.get("c", ensemble=third.name).increment() == 3
     assert [acceptor.index for acceptor in third.status().acceptors] == [0]

@@ -10,7 +10,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster import actors, members, records
+from concoord_ray.cluster import actors, gcs, members
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Tally
@@ -61,13 +61,13 @@ def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensembl
     tally = Tally.options(name="t", ensemble="again").remote(5)
     calls = (tally.increment, tally.increment.remote, tally.get)
     tally.increment()
-    plan = records.find_plan("again")
+    plan = gcs.find_plan("again")
     assert plan is not None
     assert actors.actor_names(plan)
 
     old.shutdown()
     assert actors.actor_names(plan) == []
-    assert records.find_plan("again") is None
+    assert gcs.find_plan("again") is None
     assert not any(plan.has_group(str(group["name"])) for group in _live_groups())
     concoord.shutdown("again")  # A second shutdown does nothing.
     for call in (*calls, old.status):
@@ -77,10 +77,10 @@ def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensembl
     new = own_ensemble("again", acceptors=1, replicas=1)
     assert new.id != old.id
     members.destroy(plan)  # A shutdown that comes late.
-    found = records.find_plan("again")
+    found = gcs.find_plan("again")
     assert found is not None
     assert found.ensemble == new.id
-    assert records.is_running(found)
+    assert gcs.is_running(found)
     assert concoord.list_objects(ensemble="again") == []
     for call in calls:
         with pytest.raises(concoord.NoSuchObject, match=r"shut down.*concoord\.get"):
@@ -105,9 +105,9 @@ def test_no_process_can_attach_to_an_ensemble_that_is_being_stopped(
 ) -> None:
     """If the process that stopped it has died, it can be stopped again."""
     ensemble = own_ensemble(acceptors=1, replicas=1)
-    plan = records.find_plan(ensemble.name)
+    plan = gcs.find_plan(ensemble.name)
     assert plan is not None
-    records.mark_ending(plan)
+    gcs.mark_ending(plan)
     attach = "try: concoord.list_objects(ensemble=name)\nexcept concoord.ConfigurationError as error: print(error)"
     (told,) = drivers.run(attach, name=ensemble.name)
     assert "is being stopped" in told
@@ -154,13 +154,13 @@ def test_invalid_settings_are_refused_before_anything_starts() -> None:
     ):
         with pytest.raises(concoord.ConfigurationError, match=complaint):
             concoord.init(**{"name": "refused", **settings})  # type: ignore[arg-type]
-    assert "refused" not in records.plan_names()
+    assert "refused" not in gcs.plan_names()
 
 
 def test_init_fails_if_members_cannot_be_placed_and_leaves_nothing_behind() -> None:
     with pytest.raises(concoord.ConfigurationError, match=r"STRICT_SPREAD.*nodes"):
         concoord.init("unplaceable", placement="STRICT_SPREAD", timeout_s=3)
-    assert "unplaceable" not in records.plan_names()
+    assert "unplaceable" not in gcs.plan_names()
     assert "concoord:unplaceable" not in " ".join(str(group["name"]) for group in _live_groups())
 
 

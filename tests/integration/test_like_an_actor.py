@@ -20,7 +20,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
 from tests.integration.waiting import until
 from tests.support.ray_private import is_actor_dead, is_in_object_store
 

@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import concoord_ray as concoord
-from concoord_ray.cluster import archiving
+from concoord_ray.cluster import archive_requests
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, await_restart, kill, kill_with_data, leader
 
@@ -73,7 +73,7 @@ def test_answered_values_survive_kills_a_replacement_a_restart_and_the_archive(
         """Stop without an orderly end, so that the next start has to replay the log."""
         concoord.flush(name)
         with monkeypatch.context() as patch:
-            patch.setattr(archiving, "release", lambda *_: None)
+            patch.setattr(archive_requests, "release", lambda *_: None)
             concoord.shutdown(name, force=True)
 
     check_and_place()

@@ -13,7 +13,7 @@ import ray
 from ray.util.client import ray as client
 
 import concoord_ray as concoord
-from concoord_ray.caller.attachment import detach
+from concoord_ray.caller.ensemble_connection import detach
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.ray_private import cluster as of_cluster
 from concoord_ray.ray_private import self_test, shutdown, worker

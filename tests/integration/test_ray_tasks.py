@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.proxy import Proxy
-from concoord_ray.classic.ticket import Endpoint
 from concoord_ray.client.calls import current_owner
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.callers import IN_TASK

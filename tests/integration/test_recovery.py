@@ -12,9 +12,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
 from concoord_ray.disk.journal import JOURNAL_NAME
-from concoord_ray.disk.scratch import find_shared_memory, tail_of
+from concoord_ray.disk.temp_storage import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, await_full_strength, data_directory, kill, kill_with_data

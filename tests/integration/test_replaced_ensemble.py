@@ -20,7 +20,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.caller.attachment import Attachment
+from concoord_ray.caller.ensemble_connection import Attachment
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
 

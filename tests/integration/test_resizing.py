@@ -10,8 +10,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import ConfigurationError
-from concoord_ray.cluster import actors, records
-from concoord_ray.cluster.records import Plan
+from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.paxos.membership import Size
 from tests.integration.conftest import MakeEnsemble
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.ray]
 
 
 def plan_of(ensemble: concoord.Ensemble) -> Plan:
-    plan = records.find_plan(ensemble.name)
+    plan = gcs.find_plan(ensemble.name)
     assert plan is not None
     return plan
 
@@ -32,7 +32,7 @@ def started(plan: Plan) -> tuple[Size, set[str], set[str]]:
     table: dict[str, dict[str, object]] = ray.util.placement_group_table()
     groups = {str(group["name"]) for group in table.values() if group["state"] != "REMOVED"}
     return (
-        records.find_layout(plan).size,
+        gcs.find_layout(plan).size,
         set(actors.actor_names(plan)),
         {name for name in groups if name.startswith(plan.group_name)},
     )

@@ -11,7 +11,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
-from concoord_ray.caller.attachment import attachment_to
+from concoord_ray.caller.ensemble_connection import attachment_to
 from concoord_ray.cluster import actors
 from concoord_ray.protocol.commands import Flush
 from tests.integration.conftest import MakeEnsemble

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray.classic.join_ticket import known_token
 from concoord_ray.classic.private_files import users_token
-from concoord_ray.classic.ticket import known_token
-from concoord_ray.cluster.records import find_plan
+from concoord_ray.cluster.gcs import find_plan
 from concoord_ray.disk.acceptor_storage import FILE_NAME, from_row
-from concoord_ray.disk.database import sound_rows
+from concoord_ray.disk.sqlite_table import sound_rows
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.ray_private.cluster import own_clusters
 from tests.integration.conftest import MakeEnsemble

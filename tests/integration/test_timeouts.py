@@ -13,8 +13,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.attachment import attachment_to
-from concoord_ray.cluster import records
+from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.cluster import gcs
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
@@ -183,7 +183,7 @@ def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
     addresses = {each.address for each in (*status.replicas, *status.registries)}
 
     def is_recorded() -> bool:
-        run = records.find_record(ensemble.name).run
+        run = gcs.find_record(ensemble.name).run
         return run is not None and {each.address for each in run.directory.members} == addresses
 
     until(is_recorded)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.api import ensemble
-from concoord_ray.cluster import records
+from concoord_ray.cluster import gcs
 from concoord_ray.logs import LogReceiver
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import until
@@ -171,9 +171,9 @@ def test_the_tutorial_prints_what_it_says(terminals: Terminals, logdaemon: tuple
     assert [terminal.exit_code() for terminal in others] == [0, 0]
     assert members() == (1, 1)
     assert acceptor.end(signal.SIGHUP) == 0
-    assert records.find_plan(NAME) is not None, "the only acceptor stays for the last terminal"
+    assert gcs.find_plan(NAME) is not None, "the only acceptor stays for the last terminal"
     assert second.end(signal.SIGINT) == 0
-    assert records.find_plan(NAME) is None
+    assert gcs.find_plan(NAME) is None
     assert (terminals.directory / "data" / NAME).is_dir(), "the next replica -w goes on from there"
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import LinkKind
+from concoord_ray.archive.manifest import LinkKind
 from tests.integration import sides
 from tests.integration.machines import with_descendants
 from tests.integration.sides import Outcome, Side

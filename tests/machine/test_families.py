@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.client.listings import list_all
-from concoord_ray.machine.checkpoints import begin_anew
-from concoord_ray.machine.freezing import freeze
+from concoord_ray.client.pagination import list_all
+from concoord_ray.machine.quarantine_modes import freeze
+from concoord_ray.machine.state_digests import begin_anew
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import (
     BoundedSemaphore,
@@ -41,7 +41,7 @@ from concoord_ray.protocol.commands import (
     Resume,
 )
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.store.table import refuse
+from concoord_ray.store.object_table import refuse
 from tests.machine.log import (
     SECOND_NS,
     Client,

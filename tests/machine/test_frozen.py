@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.errors import StorageError
-from concoord_ray.machine import freezing
+from concoord_ray.machine import quarantine_modes
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, Map, WorkQueue
 from concoord_ray.pickling.values import MissingCode
@@ -17,7 +17,7 @@ from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construc
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import split_header
 from concoord_ray.store import group_data
-from concoord_ray.store.table import refuse
+from concoord_ray.store.object_table import refuse
 from tests.machine.log import Handle, calling, creation, refused, result
 from tests.machine.restored import RestoredLog
 from tests.pickling.releases import Load
@@ -33,7 +33,7 @@ class FreezingLog(RestoredLog):
         second.take_applied()
         assert tuple(second.state.unreadable) == first.objects.group_of(object_id)
         for machine in self.machines:
-            freezing.freeze(machine.calls, object_id, ANSWER)
+            quarantine_modes.freeze(machine.calls, object_id, ANSWER)
         assert second.state.unreadable == {}
         return self.decide()
 
@@ -41,7 +41,7 @@ class FreezingLog(RestoredLog):
         self.machines[1].restore(self.machines[1].snapshot())
         self.machines[1].take_applied()
         for machine in self.machines:
-            freezing.thaw(machine.calls, object_id)
+            quarantine_modes.thaw(machine.calls, object_id)
         return self.decide()
 
 
@@ -118,9 +118,9 @@ def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
         machine.restore(data)
         machine.take_applied()
         assert "a_users_module.Thing" in machine.state.unreadable[table]
-        freezing.freeze(machine.calls, table, ANSWER)
+        quarantine_modes.freeze(machine.calls, table, ANSWER)
         with pytest.raises(MissingCode):
-            freezing.thaw(machine.calls, table)
+            quarantine_modes.thaw(machine.calls, table)
     assert client.call(counter, "increment") == 5
     assert client.ask(calling(table, "size")).payload == ANSWER.payload
     thing = load(source, folder="/site-packages").Thing
@@ -190,11 +190,11 @@ def test_an_upgrade_continues_without_a_value_that_cannot_be_pickled(load: Load,
     second.restore(data)
     assert list(second.state.unreadable) == bad
     for machine, each in itertools.product(log.machines, bad):
-        freezing.freeze(machine.calls, each, ANSWER)
+        quarantine_modes.freeze(machine.calls, each, ANSWER)
     second.restore(second.snapshot())
     second.take_applied()
     with pytest.raises(StorageError, match=r"incomplete.*because of Bad, object"):
-        freezing.thaw(second.calls, bad[0])
+        quarantine_modes.thaw(second.calls, bad[0])
     client.upgrade(bad[0], load(FIXED).Bad)
     log.restore()
     assert (client.call(bad[0], "show"), client.call(counter, "increment")) == (([1, 2], None), 5)
@@ -253,16 +253,16 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: L
         calling(account, "meet", Handle(table)),
     )
     temporary.apply_batch(temporary.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
-    freezing.freeze(temporary.calls, account, ANSWER)
+    quarantine_modes.freeze(temporary.calls, account, ANSWER)
     for machine in log.machines:
         assert machine.objects.reserve(create) == account
-        freezing.freeze(machine.calls, account, ANSWER)
+        quarantine_modes.freeze(machine.calls, account, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
-            freezing.adopt(machine.calls, temporary.calls, account)
-        freezing.freeze(machine.calls, table, ANSWER)
+            quarantine_modes.adopt(machine.calls, temporary.calls, account)
+        quarantine_modes.freeze(machine.calls, table, ANSWER)
     log.restore()
     for machine in log.machines:
-        freezing.adopt(machine.calls, temporary.calls, account)
+        quarantine_modes.adopt(machine.calls, temporary.calls, account)
     log.thaw(table)
     assert client.call(account, "add") == 2
     other.park(account, "acquire")

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Quarantined, ShutDown
-from concoord_ray.machine import freezing
+from concoord_ray.machine import quarantine_modes
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, PriorityQueue, Queue, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.pickling import values
@@ -28,7 +28,7 @@ from concoord_ray.protocol.commands import (
     Verdict,
 )
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.store.table import refuse, value
+from concoord_ray.store.object_table import refuse, value
 from tests.machine.log import Client, Log, calling, error, refused, result
 from tests.machine.restored import AlwaysRestoredLog
 
@@ -321,11 +321,11 @@ def test_a_quarantined_object_answers_known_keys_and_uses_up_no_new_one() -> Non
     till = client.create(Till)
     client.ask(keyed("a", till, "ring"))
     for machine in log.machines:
-        freezing.freeze(machine.calls, till, refuse(Quarantined("frozen")))
+        quarantine_modes.freeze(machine.calls, till, refuse(Quarantined("frozen")))
     assert result(client.ask(keyed("a", till, "ring"))) == 1
     assert refused(client.ask(keyed("b", till, "ring"))) == "Quarantined"
     for machine in log.machines:
-        freezing.thaw(machine.calls, till)
+        quarantine_modes.thaw(machine.calls, till)
     assert result(client.ask(keyed("b", till, "ring"))) == 2
 
 

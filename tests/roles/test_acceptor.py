@@ -12,7 +12,7 @@ from concoord_ray.disk.acceptor_storage import DurableStorage, read_votes
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole, manifest_of
-from concoord_ray.roles.directory import Boot, ProcessInfo
+from concoord_ray.roles.member_directory import Boot, ProcessInfo
 from concoord_ray.roles.wire import decode
 from tests.support.roles import LEADER, boot
 
@@ -21,7 +21,7 @@ PATIENCE_S = 20.0
 
 
 class Undecided:
-    """Implements ``roles.directory.Discovery``: the test decides the first view."""
+    """Implements ``roles.member_directory.Discovery``: the test decides the first view."""
 
     def __init__(self) -> None:
         self.decided: asyncio.Future[View] = asyncio.get_running_loop().create_future()

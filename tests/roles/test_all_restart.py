@@ -57,8 +57,8 @@ def no_snapshot_is_written(fault: str) -> Iterator[None]:
         replace_file(*arguments, **more)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("concoord_ray.disk.scratch.replace_file", write)
-        patch.setattr("concoord_ray.disk.scratch._STALLED_S", 0.05)
+        patch.setattr("concoord_ray.disk.temp_storage.replace_file", write)
+        patch.setattr("concoord_ray.disk.temp_storage._STALLED_S", 0.05)
         try:
             yield
         finally:

@@ -19,14 +19,14 @@ from msgspec.structs import replace
 from concoord_ray import Counter, Map
 from concoord_ray.api.health import _clock_notes
 from concoord_ray.api.restore_sources import read_source
-from concoord_ray.archive import writer
+from concoord_ray.archive import upload_policy
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.contents import list_archives
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
+from concoord_ray.archive.listing import list_archives
+from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.ownership import DesiredState, Reason
 from concoord_ray.archive.point_in_time import state_at
-from concoord_ray.cluster.archiving import best_report
+from concoord_ray.cluster.archive_requests import best_report
 from concoord_ray.errors import ArchiveUnavailable, ConcoordError, ConfigurationError
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.handover.flush import await_archive
@@ -35,7 +35,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles import archiver, registry
-from concoord_ray.roles.directory import ArchiveReport
+from concoord_ray.roles.member_directory import ArchiveReport
 from tests.integration.waiting import until
 from tests.machine.log import calling
 from tests.support.certificates import use
@@ -95,8 +95,8 @@ class Archived:
 
 @pytest.fixture
 def archived(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Archived]:
-    monkeypatch.setattr(writer, "_INTERVAL_S", 0.02)
-    monkeypatch.setattr(writer, "_UPLOAD_RETRY_S", 0.02)
+    monkeypatch.setattr(upload_policy, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(upload_policy, "_UPLOAD_RETRY_S", 0.02)
     monkeypatch.setattr(archiver, "_FENCED_RETRY_S", 0.02)
     monkeypatch.setattr(registry, "_PUSH_INTERVAL_S", 0.02)
     with members(archive=f"file://{tmp_path}", **getattr(request, "param", {})) as ensemble:
@@ -193,7 +193,7 @@ def test_uploads_that_keep_failing_are_tried_less_and_less_often(archived: Archi
         shutil.rmtree(archived.directory / archived.ensemble.name / "snapshots")
         archived.add(3)
         *_, seventh_s, eighth_s = (tried_at_s.get(timeout=PATIENCE_S) for _ in range(8))
-    assert eighth_s - seventh_s >= 20 * writer._UPLOAD_RETRY_S
+    assert eighth_s - seventh_s >= 20 * upload_policy._UPLOAD_RETRY_S
     archived.flush()
     assert archived.count() == 3
 
@@ -235,7 +235,7 @@ def test_a_deleted_link_is_noticed_without_a_flush(archived: Archived, monkeypat
     archived.flush()
     delete(archived, "one link")
     assert list_archives(archived.ensemble.config.archive)[0].faults
-    monkeypatch.setattr(writer, "_CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(upload_policy, "_CHECK_INTERVAL_S", 0.02)
     archived.await_report(lambda report: report.snapshot_slot > named)
     assert archived.count() == 3
 

@@ -17,8 +17,8 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.messages import Leading
 from concoord_ray.roles import participant as nodes
-from concoord_ray.roles.directory import Directory, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.participant import FailStop, Participant
+from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, Report
+from concoord_ray.roles.messaging import FailStop, Participant
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot, process_info
@@ -35,7 +35,7 @@ class Bug(Exception):
 
 
 class Fragile:
-    """Implements ``roles.participant.ParticipantHandler``: fails in one of its steps."""
+    """Implements ``roles.messaging.ParticipantHandler``: fails in one of its steps."""
 
     def __init__(self, where: str) -> None:
         self._where = where

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from concoord_ray import Counter
-from concoord_ray.archive import writer
+from concoord_ray.archive import upload_policy
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import ChainLink, LinkKind, Successor
-from concoord_ray.cluster.restoring import unloaded
+from concoord_ray.archive.manifest import ChainLink, LinkKind, Successor
+from concoord_ray.cluster.initial_snapshot import unloaded
 from concoord_ray.errors import ArchiveUnavailable
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
@@ -58,8 +58,8 @@ def refuse(*_: object) -> None:
 
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    monkeypatch.setattr(writer, "_INTERVAL_S", 0.02)
-    monkeypatch.setattr(writer, "_UPLOAD_RETRY_S", 0.01)
+    monkeypatch.setattr(upload_policy, "_INTERVAL_S", 0.02)
+    monkeypatch.setattr(upload_policy, "_UPLOAD_RETRY_S", 0.01)
     settings: dict[str, Any] = {"archive": f"file://{tmp_path}", "session_ttl_s": 2.0}
     with members(**settings) as blue, members(after=blue, is_guest=True, **settings) as green:
         yield Pair(blue, green)
@@ -105,7 +105,7 @@ def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pyte
     monkeypatch.setattr(Chain, "upload", refuse)
     chain_writer: Any = pair.old._archiver.writer
     pair.end()
-    until(lambda: chain_writer._failed_uploads >= writer._HOPEFUL_UPLOADS)
+    until(lambda: chain_writer._failed_uploads >= upload_policy._HOPEFUL_UPLOADS)
     progress_at_s, number = chain_writer.progress_at_s, pair.last().number
     until(lambda: pair.last().number > number + 2)
     assert pair.old._service.progress_at_s == progress_at_s

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.roles import memory, process_priority
+from concoord_ray.roles import memory_monitor, process_priority
 from concoord_ray.roles.process_priority import CpuWaits, make_expendable, raise_priority
 
 GB = 1 << 30
@@ -17,7 +17,7 @@ CHILD = 1 << 23
 @pytest.fixture
 def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return an empty stand-in for /proc, which also stands for /sys/fs/cgroup."""
-    for module, name in ((process_priority, "_PROC"), (memory, "_PROC"), (memory, "_CGROUP")):
+    for module, name in ((process_priority, "_PROC"), (memory_monitor, "_PROC"), (memory_monitor, "_CGROUP")):
         monkeypatch.setattr(module, name, tmp_path)
     return tmp_path
 
@@ -32,8 +32,8 @@ def write(root: Path, files: dict[str, object]) -> None:
     ("raylet", "groups", "executor"),
     [
         (0, {"self/cgroup": "0::/"}, 8),
-        (-997, {"self/cgroup": "0::/", "memory.max": 4 * GB}, -872),
-        (940, {"self/cgroup": "0::/", "memory.max": 4 * GB}, 1000),
+        (-997, {"self/cgroup": "0::/", "memory_monitor.max": 4 * GB}, -872),
+        (940, {"self/cgroup": "0::/", "memory_monitor.max": 4 * GB}, 1000),
         (0, {"self/cgroup": "0::/job/step", "job/memory.max": 2 * GB, "job/step/memory.max": "max"}, 250),
         (0, {"self/cgroup": "4:memory:/job\n1:cpu:/", "memory/job/memory.limit_in_bytes": 2 * GB}, 250),
     ],

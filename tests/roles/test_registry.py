@@ -11,11 +11,11 @@ import pytest
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.roles import participant
+from concoord_ray.roles import messaging
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import Directory, MemberReport, ProcessInfo
-from concoord_ray.roles.participant import Participant
+from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo
+from concoord_ray.roles.messaging import Participant
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.wire import WireMessage
 from tests.support.roles import boot, process_info
@@ -30,9 +30,9 @@ PATIENCE_S = 20.0
 def impatient() -> Iterator[None]:
     """Shorten the intervals and timeouts."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(participant, "_REPORT_INTERVAL_S", 0.02)
-        patched.setattr(participant, "SILENT_AFTER_S", SILENT_AFTER_S)
-        patched.setattr(participant, "_FORGET_AFTER_S", FORGET_AFTER_S)
+        patched.setattr(messaging, "_REPORT_INTERVAL_S", 0.02)
+        patched.setattr(messaging, "SILENT_AFTER_S", SILENT_AFTER_S)
+        patched.setattr(messaging, "_FORGET_AFTER_S", FORGET_AFTER_S)
         patched.setattr(registry_module, "SILENT_AFTER_S", SILENT_AFTER_S)
         patched.setattr(registry_module, "_PUSH_INTERVAL_S", 0.04)
         patched.setattr(registry_module, "_ASK_INTERVAL_S", 0.2)
@@ -40,7 +40,7 @@ def impatient() -> Iterator[None]:
 
 
 class Ray:
-    """Implements ``roles.directory.Discovery``: finds the latest registry, as Ray would."""
+    """Implements ``roles.member_directory.Discovery``: finds the latest registry, as Ray would."""
 
     def __init__(self) -> None:
         self.registry: RegistryRole | None = None
@@ -56,7 +56,7 @@ class Ray:
 
 
 class Idle:
-    """Implements ``roles.participant.ParticipantHandler``: a member that does nothing."""
+    """Implements ``roles.messaging.ParticipantHandler``: a member that does nothing."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
     def connected(self, member: Member) -> None: ...

@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
-from concoord_ray.roles import acceptor, stored_log
+from concoord_ray.roles import acceptor, log_writer
 from tests.integration.waiting import until
 from tests.machine.log import calling
 from tests.support.members import Members, members
@@ -19,7 +19,7 @@ from tests.support.members import Members, members
 @pytest.fixture(autouse=True)
 def _quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "_CHECK_INTERVAL_S", 0.05)
-    monkeypatch.setattr(stored_log, "WRITE_INTERVAL_S", 0.05)
+    monkeypatch.setattr(log_writer, "WRITE_INTERVAL_S", 0.05)
 
 
 def faults(here: Members) -> list[str]:

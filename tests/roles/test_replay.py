@@ -25,10 +25,10 @@ from concoord_ray.protocol.commands import (
     decode_batch,
     encode_message,
 )
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.segments import Segment
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.replay import replay
 from tests.machine.log import SECOND_NS, Client, Log, calling, describe, refused, result, upgrading
 

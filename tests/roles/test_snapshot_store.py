@@ -10,7 +10,7 @@ from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.roles.participant import FailStop
+from concoord_ray.roles.messaging import FailStop
 from concoord_ray.roles.replica import SnapshotStore
 from concoord_ray.serving.snapshot_transfer import Snapshot
 from tests.support.roles import boot, process_info

@@ -14,7 +14,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import ProcessInfo
+from concoord_ray.roles.member_directory import ProcessInfo
 from concoord_ray.roles.replica import ReplicaRole
 from tests.support.roles import boot
 
@@ -24,7 +24,7 @@ HERE = ProcessInfo("127.0.0.1", "a node", 1)
 
 
 class Nobody:
-    """Implements ``roles.directory.Discovery``: finds neither members nor a view."""
+    """Implements ``roles.member_directory.Discovery``: finds neither members nor a view."""
 
     async def view(self) -> View:
         never: asyncio.Future[View] = asyncio.get_running_loop().create_future()

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo, decode_link
+from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo, decode_link
 from concoord_ray.disk.files import parse_file
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role

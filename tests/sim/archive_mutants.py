@@ -8,16 +8,16 @@ from unittest.mock import PropertyMock, patch
 
 from msgspec.structs import replace
 
-from concoord_ray.archive import writer
+from concoord_ray.archive import upload_policy
 from concoord_ray.archive.chain import Chain, ChainEnd, key_of
-from concoord_ray.archive.link import ChainLink
+from concoord_ray.archive.manifest import ChainLink
 from concoord_ray.archive.timeline import ClockReading, Stretch, continued
-from concoord_ray.archive.writer import ChainWriter
+from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.machine.calls import Calls
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.directory import ArchiveReport
+from concoord_ray.roles.member_directory import ArchiveReport
 from concoord_ray.serving.service import Service
 from tests.sim.mutants import Mutant, replacing
 from tests.sim.scenario import Kind
@@ -112,7 +112,7 @@ ARCHIVE = (
     _mutant("retention goes by age alone", replacing(Chain, "prune", _prunes_by_age_alone), "ArchiveIsRestorable", 30),
     _mutant(
         "a release does not wait for the last view",
-        lambda: patch.object(writer, "_has_all", _releases_at_once),
+        lambda: patch.object(upload_policy, "_has_all", _releases_at_once),
         "ReleaseHasEverything",
         30,
     ),
@@ -149,7 +149,7 @@ CLOCKS = tuple(
         ("items expire by wall time", replacing(Calls, "expiry_time_ns", Calls.wall_ns), "ItemsExpireOnTime"),
         (
             "the archive keeps the highest wall time",
-            lambda: patch("concoord_ray.archive.link.continued", _sees_no_jump),
+            lambda: patch("concoord_ray.archive.manifest.continued", _sees_no_jump),
             "RestoresAreOfTheirMoment",
         ),
         ("retention goes by wall time", replacing(Chain, "prune", _prunes_by_wall_time), "RetentionIsADuration"),

@@ -14,7 +14,7 @@ from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import MARKER, Position
 from concoord_ray.protocol.executor_messages import ExecutorRequest, ExecutorResponse, Forked, Save
-from concoord_ray.roles.directory import Boot
+from concoord_ray.roles.member_directory import Boot
 from tests.sim.process import Process
 
 _IDLE = Position(0, 0, 0, 0, "", FaultKind.OTHER, False)

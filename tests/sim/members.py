@@ -24,7 +24,7 @@ from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot
 from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_journal
 from concoord_ray.disk.journal import _write as real_write
 from concoord_ray.disk.log_files import LogFiles
-from concoord_ray.disk.scratch import ScratchSnapshots, tail_of
+from concoord_ray.disk.temp_storage import ScratchSnapshots, tail_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.machine.calls import Calls
@@ -39,13 +39,13 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, Verdict, encode_message
 from concoord_ray.protocol.executor_results import DigestReport, Divergence
-from concoord_ray.protocol.segments import Segment
+from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.directory import Boot, ProcessInfo
 from concoord_ray.roles.executor_process import ExecutorProcess
-from concoord_ray.roles.participant import Participant, PeerSender
+from concoord_ray.roles.member_directory import Boot, ProcessInfo
+from concoord_ray.roles.messaging import Participant, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive

@@ -26,9 +26,9 @@ from concoord_ray.paxos.log import NEVER, Learner, Truncation
 from concoord_ray.paxos.membership import ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
-from concoord_ray.roles import participant
+from concoord_ray.roles import messaging
+from concoord_ray.serving.leadership_transfer import Stall
 from concoord_ray.serving.snapshot_transfer import SnapshotSchedule
-from concoord_ray.serving.stalls import Stall
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
 from tests.sim.members import NodeDisk, WatchedJournal
@@ -574,14 +574,14 @@ LARGE_VALUES = (
     Mutant(
         "heartbeats queue behind large values",
         Kind.THIN,
-        lambda: patch.object(participant, "URGENT", frozenset()),
+        lambda: patch.object(messaging, "URGENT", frozenset()),
         frozenset({"Liveness"}),
         seeds=20,
     ),
     Mutant(
         "a message in flight is sent again",
         Kind.THIN,
-        replacing(participant.PeerSender, "_may_send", lambda *_: True),
+        replacing(messaging.PeerSender, "_may_send", lambda *_: True),
         frozenset({"Liveness"}),
         seeds=100,
     ),

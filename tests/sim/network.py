@@ -151,7 +151,7 @@ class _Connection:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A place in what one end of a connection sends: implements ``roles.participant.SendProgress``."""
+    """A place in what one end of a connection sends: implements ``roles.messaging.SendProgress``."""
 
     connection: _Connection
     to: Member

@@ -28,12 +28,12 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest.mock import patch
 
-from concoord_ray.archive import writer
+from concoord_ray.archive import upload_policy
 from concoord_ray.client import calls, gateway
 from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.roles import archiver, replica, stored_log, supervisor
+from concoord_ray.roles import archiver, log_writer, replica, supervisor
 from concoord_ray.serving import snapshot_transfer
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
@@ -470,19 +470,19 @@ _REPLACED: dict[Any, Any] = {
 
 #: Production's intervals that are too long for a simulated run, or too short for a simulated thread.
 _TIMES = (
-    (writer, "_INTERVAL_S", 0.15),
-    (writer, "_SNAPSHOT_INTERVAL_S", 0.2),
-    (writer, "_CHECK_INTERVAL_S", 1.0),
+    (upload_policy, "_INTERVAL_S", 0.15),
+    (upload_policy, "_SNAPSHOT_INTERVAL_S", 0.2),
+    (upload_policy, "_CHECK_INTERVAL_S", 1.0),
     (archiver, "_FENCED_RETRY_S", 0.2),
-    (writer, "_UPLOAD_RETRY_S", 0.3),
-    (writer, "_UPLOAD_BACKOFF", (1,)),
+    (upload_policy, "_UPLOAD_RETRY_S", 0.3),
+    (upload_policy, "_UPLOAD_BACKOFF", (1,)),
     (supervisor, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (replica, "SNAPSHOT_RETRY_S", 0.3),
     (snapshot_transfer, "SNAPSHOT_RETRY_S", 0.3),
-    (stored_log, "WRITE_INTERVAL_S", 0.3),
+    (log_writer, "WRITE_INTERVAL_S", 0.3),
     (snapshot_transfer, "_TRIAL_INTERVAL_S", 0.1),
 )
 

@@ -22,11 +22,11 @@ from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
+from concoord_ray.serving.quarantine_proposals import Verdicts
 from concoord_ray.serving.service import Service
-from concoord_ray.serving.verdicts import Verdicts
 from concoord_ray.store.idempotency_keys import WaitingKeys
+from concoord_ray.store.object_table import ObjectTable
 from concoord_ray.store.sessions import EndedSessions
-from concoord_ray.store.table import ObjectTable
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,
@@ -565,7 +565,7 @@ COMPARISONS = (
     Mutant(
         "replicas compare an object too long after a call",
         Kind.FULL,
-        lambda: patch("concoord_ray.machine.checkpoints._DELAY_NS", 2_100_000_000),
+        lambda: patch("concoord_ray.machine.state_digests._DELAY_NS", 2_100_000_000),
         frozenset({"ComparedInTime"}),
         20,
     ),

@@ -26,11 +26,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from concoord_ray.disk import acceptor_storage, database
+from concoord_ray.disk import acceptor_storage, sqlite_table
 from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.database import log_of
 from concoord_ray.disk.files import LOCK_NAME
+from concoord_ray.disk.sqlite_table import log_of
 
 _connect = sqlite3.connect
 _fsync = os.fsync
@@ -293,7 +293,7 @@ class Scale(NamedTuple):
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Apply the sizes to all storage within the block."""
-        form = (("page_size", self.page_bytes, self.page_bytes), *database._FIXED_SETTINGS[1:])
+        form = (("page_size", self.page_bytes, self.page_bytes), *sqlite_table._FIXED_SETTINGS[1:])
         with (
             patch.multiple(database, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form),
             patch.object(acceptor_storage, "_PURGED_ROWS", self.purged_rows),

@@ -14,9 +14,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from concoord_ray.disk import acceptor_storage, database
+from concoord_ray.disk import acceptor_storage, sqlite_table
 from concoord_ray.disk.acceptor_storage import DurableStorage, Totals, WatermarkRecord, read_watermark
-from concoord_ray.disk.database import Database, Row
+from concoord_ray.disk.sqlite_table import Database, Row
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
 from tests.sim.mutants import Mutant, replacing
@@ -164,7 +164,7 @@ STORAGE = (
     Mutant(
         "SQLite's integrity check is skipped",
         Kind.STORAGE,
-        lambda: patch.object(database, "_check", lambda path, connection: None),
+        lambda: patch.object(sqlite_table, "_check", lambda path, connection: None),
         _SERVED | {"StorageFailed", "DatabaseError"},
         600,
         first_seed=100,

@@ -21,7 +21,7 @@ from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.executor_process import ExecutorProcess
-from concoord_ray.serving import catching_up, stalls
+from concoord_ray.serving import catching_up
 from tests.machine.log import calling, creation
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.faults import FaultProfile

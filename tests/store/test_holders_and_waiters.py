@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.client.listings import all_uses
+from concoord_ray.client.pagination import all_uses
 from concoord_ray.objects import Condition, Lock, Queue, RWLock, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import Command, DescribeObject, EndSession, Entry, ListUses, encode_message
 from concoord_ray.protocol.reports import SessionUses, Uses, decode_report, decode_session_uses, decode_uses

@@ -9,7 +9,7 @@ import pytest
 
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
-from concoord_ray.store.code import Parts
+from concoord_ray.store.user_code import Parts
 from tests.machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
 from tests.machine.restored import AlwaysRestoredLog
 from tests.pickling.releases import Load

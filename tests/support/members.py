@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from concoord_ray.archive.chain import Chain
-from concoord_ray.classic.ticket import Ticket
+from concoord_ray.classic.join_ticket import Ticket
 from concoord_ray.client.client import Client
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
@@ -26,7 +26,7 @@ from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.archiver import run_info
-from concoord_ray.roles.directory import Boot, Directory, ProcessInfo
+from concoord_ray.roles.member_directory import Boot, Directory, ProcessInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from tests.machine.log import creation
@@ -42,7 +42,7 @@ _ROLES: dict[Role, Any] = {
 
 
 class Members:
-    """The members and a client of an ensemble. Implements ``roles.directory.Discovery`` for them."""
+    """The members and a client of an ensemble. Implements ``roles.member_directory.Discovery`` for them."""
 
     def __init__(
         self,

@@ -14,9 +14,9 @@ import pytest
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.protocol.messages import Burst
-from concoord_ray.roles import participant
-from concoord_ray.roles.directory import Boot, ProcessInfo
-from concoord_ray.roles.participant import Participant
+from concoord_ray.roles import messaging
+from concoord_ray.roles.member_directory import Boot, ProcessInfo
+from concoord_ray.roles.messaging import Participant
 from concoord_ray.roles.wire import WireMessage
 from tests.support.tuning import TunedConfig
 
@@ -28,7 +28,7 @@ Sent = list[tuple[Member, WireMessage]]
 
 
 class NoDiscovery:
-    """Implements ``roles.directory.Discovery``: finds no members."""
+    """Implements ``roles.member_directory.Discovery``: finds no members."""
 
     async def view(self) -> View:
         raise AssertionError("nobody asks")
@@ -61,7 +61,7 @@ def no_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(member: Member, error: BaseException) -> NoReturn:
         raise AssertionError(f"{member} is broken: {error!r}") from error
 
-    monkeypatch.setattr(participant, "exit_broken", fail)
+    monkeypatch.setattr(messaging, "exit_broken", fail)
 
 
 @pytest.fixture

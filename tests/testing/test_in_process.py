@@ -21,7 +21,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller import attachment
+from concoord_ray.caller import ensemble_connection
 from concoord_ray.pickling.values import imported
 from concoord_ray.testing import LocalEnsemble, in_process, local
 from tests.package.test_documents import ROOT, TEXTS, blocks
@@ -309,7 +309,7 @@ def test_a_method_uses_the_tests_own_mocks(concoord_local: LocalEnsemble, autosp
 
 def test_a_handle_of_a_real_ensemble_does_not_reach_it(monkeypatch: pytest.MonkeyPatch) -> None:
     counter: Any = concoord.Counter.remote()
-    monkeypatch.setitem(attachment._attachments, "default", counter.concoord_attachment())
+    monkeypatch.setitem(ensemble_connection._attachments, "default", counter.concoord_attachment())
     with concoord.testing.local(), pytest.raises(concoord.NoSuchObject):
         counter.increment()
 

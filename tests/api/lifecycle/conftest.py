@@ -1,6 +1,6 @@
 """Starts and stops of ensembles without Ray: its GCS is a dict, and members run as soon as they are started.
 
-``init``, ``shutdown`` and ``recover`` are the real ones, down to ``cluster.records``. Instead of Ray, they ask the
+``init``, ``shutdown`` and ``recover`` are the real ones, down to ``cluster.gcs``. Instead of Ray, they ask the
 ``Cluster`` below for actors and nodes. A test uses ``Cluster.at`` to pause a process, or to let it die, at a point.
 """
 
@@ -15,16 +15,16 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, recovery
-from concoord_ray.cluster import actors, environment, members, records
+from concoord_ray.cluster import actors, environment, gcs, members
 from concoord_ray.cluster.actors import Described, Key
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.records import Plan
 from concoord_ray.handover import desired_state
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.directory import MemberReport
+from concoord_ray.roles.member_directory import MemberReport
 
 PATIENCE_S = 10.0
 
@@ -133,7 +133,7 @@ def state(of: str, slot: int) -> bytes:
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster without actors."""
     it = Cluster()
-    monkeypatch.setattr(records, "records", lambda: it.store)
+    monkeypatch.setattr(gcs, "records", lambda: it.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(actors, "realize", it.realize)
     monkeypatch.setattr(actors, "find_nodes", lambda *_: {"n": Node("n")})
@@ -162,7 +162,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     for module in (ensemble, recovery):
         monkeypatch.setattr(module, "detach", lambda *_: None)
         monkeypatch.setattr(
-            module, "attachment_to", lambda name, *_: SimpleNamespace(client=client, plan=records.find_plan(name))
+            module, "attachment_to", lambda name, *_: SimpleNamespace(client=client, plan=gcs.find_plan(name))
         )
     return it
 

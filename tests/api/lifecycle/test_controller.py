@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.link import ChainLink, LinkKind, RunInfo
+from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, OwnershipState, Reason
-from concoord_ray.cluster import records
-from concoord_ray.cluster.records import Plan, Run
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.handover import claiming, controller, observer
 from concoord_ray.handover.controller import Controller
@@ -53,7 +53,7 @@ def written_by(config: Config, owner: RunInfo) -> Chain:
 def guest_with(config: Config, desired: DesiredState = DesiredState.STAND_BY) -> Plan:
     plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1, is_first=False)
     record = OwnershipRecord(plan.first_run_id, desired, OwnershipState.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
-    assert records.propose(Run(plan).at(record), records.find_record(plan.name))
+    assert gcs.propose(Run(plan).at(record), gcs.find_record(plan.name))
     return plan
 
 
@@ -61,9 +61,9 @@ def work(plan: Plan) -> Run | None:
     """Let a new controller take a few steps."""
     it = Controller(plan)
     for _ in range(4):
-        if (run := records.find_current(plan)) is not None:
+        if (run := gcs.find_current(plan)) is not None:
             it.step(run, math.inf)
-    return records.find_current(plan)
+    return gcs.find_current(plan)
 
 
 @pytest.mark.parametrize("point", ["leave", "start", "seeded", "claimed"])
@@ -155,4 +155,4 @@ def test_a_mere_client_needs_an_archive_that_somebody_owns(config: Config) -> No
         concoord.init(takeover=False)
     with pytest.raises(concoord.ConfigurationError, match=r"No cluster runs the ensemble .* takeover=False"):
         concoord.init(archive=config.archive, takeover=False, timeout_s=0)
-    assert records.find_plan("default") is None
+    assert gcs.find_plan("default") is None

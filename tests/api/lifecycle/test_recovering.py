@@ -10,8 +10,8 @@ import pytest
 
 from concoord_ray.api import ensemble, recovery
 from concoord_ray.api.health import EnsembleStatus
-from concoord_ray.cluster import records
-from concoord_ray.cluster.records import Plan, Rescued, Run
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import Plan, Rescued, Run
 from concoord_ray.config import Config
 from concoord_ray.disk.files import write_file
 from concoord_ray.disk.log_files import read_saved
@@ -41,21 +41,21 @@ def lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
     """A cluster whose ensemble has lost its majority; two replicas have its state."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     plan = Plan("here", OLD, b"s" * 32, Config())
-    assert records.propose(Run(plan), records.find_record("here"))
+    assert gcs.propose(Run(plan), gcs.find_record("here"))
     ensemble.init("here")
     cluster.replicas.update({(OLD, 0): 480, (OLD, 1): 500})
     return cluster
 
 
 def holder() -> Plan:
-    plan = records.find_plan("here")
+    plan = gcs.find_plan("here")
     assert plan is not None
     return plan
 
 
 def begins_at(cluster: Cluster) -> int:
     """Return the first slot of the ensemble that holds the name, by its view and its replicas' initial state."""
-    view = records.find_view(holder())
+    view = gcs.find_view(holder())
     assert view is not None
     assert header(cluster.seeds[holder().ensemble]).next_slot == view.first_slot
     return view.first_slot
@@ -171,7 +171,7 @@ def test_an_interrupted_recovery_after_a_shutdown_can_be_repeated(
     with pytest.raises(Died):
         ensemble.shutdown("here")
     with monkeypatch.context() as patched:
-        patched.setattr(records, "erase", lambda *_: die())
+        patched.setattr(gcs, "erase", lambda *_: die())
         with pytest.raises(Died):
             recovery.recover("here")
     recovery.recover("here")
@@ -236,11 +236,11 @@ def test_an_interrupted_recovery_from_a_backup_can_be_repeated(lost: Cluster, tm
 
 
 def test_recover_fails_if_another_process_decides_the_view(lost: Cluster) -> None:
-    view = records.find_view(holder())
+    view = gcs.find_view(holder())
     assert view is not None
 
     def begin(other: View = view) -> None:
-        records.propose_view(holder(), other)
+        gcs.propose_view(holder(), other)
 
     lost.at("seeded", begin)
     with pytest.raises(ConfigurationError, match="started by another process, at slot 0, not 500"):
@@ -276,7 +276,7 @@ def test_recover_changes_nothing_if_no_replica_answers(lost: Cluster) -> None:
     with pytest.raises(CallTimeout, match=r"No replica of 'here'.*source=.*replica 1: .*replica 0: "):
         recovery.recover("here")
     assert holder().ensemble == OLD
-    assert records.is_running(holder())
+    assert gcs.is_running(holder())
 
 
 @pytest.mark.parametrize("version", [1, 7])
@@ -289,7 +289,7 @@ def test_a_backup_of_a_development_version_is_refused_before_anything_is_stopped
     with pytest.raises(StorageError, match="development version"):
         recovery.recover("here", source=path)
     assert (holder().ensemble, lost.running, path.read_bytes()) == (OLD, running, written)
-    assert records.is_running(holder())
+    assert gcs.is_running(holder())
 
 
 def test_the_kept_state_is_forgotten_once_the_ensemble_runs(lost: Cluster) -> None:

@@ -10,9 +10,9 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import Ensemble
-from concoord_ray.cluster import records
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import PendingResize
-from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.testing import local
@@ -21,15 +21,15 @@ from tests.api.lifecycle.conftest import Cluster
 
 def begin(plan: Plan) -> Plan:
     """Make this run hold its name."""
-    assert records.propose(Run(plan), records.find_record(plan.name))
-    assert records.mark_running(plan)
+    assert gcs.propose(Run(plan), gcs.find_record(plan.name))
+    assert gcs.mark_running(plan)
     return plan
 
 
 def end(plan: Plan) -> None:
     """End a run."""
-    assert records.mark_ending(plan)
-    records.erase(plan)
+    assert gcs.mark_ending(plan)
+    gcs.erase(plan)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_an_ensemble_of_an_earlier_run_leaves_a_later_one_alone(attach: Callable
         Ensemble(old).resize(acceptors=5, timeout_s=0.0)
     Ensemble(old).shutdown()
     Ensemble(old).shutdown(force=True)
-    assert records.is_running(new)
+    assert gcs.is_running(new)
     if later_id == old.ensemble:
         assert Ensemble(old).status().id == old.ensemble
     else:
@@ -61,9 +61,9 @@ def test_an_ensemble_of_an_earlier_run_leaves_a_later_one_alone(attach: Callable
             Ensemble(old).status()
     with pytest.raises(CallTimeout):
         Ensemble(new).resize(replicas=2, timeout_s=0.0)
-    assert records.find_layout(new).request == PendingResize(None, 2)
+    assert gcs.find_layout(new).request == PendingResize(None, 2)
     Ensemble(new).shutdown()
-    assert records.find_plan("here") is None
+    assert gcs.find_plan("here") is None
 
 
 def test_a_local_ensemble_of_an_earlier_run_leaves_a_later_one_alone() -> None:
@@ -83,7 +83,7 @@ def test_resize_fails_if_the_attached_run_was_shut_down(attach: Callable[[Plan],
     new = begin(Plan("here", "e" * 32, b"s" * 32, Config()))
     with pytest.raises(ConfigurationError, match="was shut down"):
         Ensemble(old).resize(acceptors=5, timeout_s=0.0)
-    assert records.find_layout(new).request is None
+    assert gcs.find_layout(new).request is None
 
 
 def test_resize_stops_waiting_after_a_shutdown(cluster: Cluster, attach: Callable[[Plan], None]) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import decorator, ensemble
-from concoord_ray.cluster.records import Plan, Run
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import ensemble
-from concoord_ray.cluster import actors, records, restart
+from concoord_ray.cluster import actors, gcs, restart
+from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.records import Plan, Run
 from concoord_ray.cluster.restart import DiskScan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
@@ -55,7 +55,7 @@ def test_a_failed_start_leaves_nothing_behind(cluster: Cluster) -> None:
     with pytest.raises(ConfigurationError, match="could not place"):
         ensemble.init("here")
     assert not cluster.running
-    assert records.find_plan("here") is None
+    assert gcs.find_plan("here") is None
 
 
 def test_a_helper_of_an_abandoned_start_stops_its_members(cluster: Cluster) -> None:
@@ -93,7 +93,7 @@ def test_an_interrupted_start_keeps_an_ensemble_that_another_finished(cluster: C
 
 def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> None:
     def shut_down() -> None:
-        assert records.find_plan("here") is not None
+        assert gcs.find_plan("here") is not None
         ensemble.shutdown("here")
 
     cluster.at("started", shut_down)
@@ -106,9 +106,9 @@ def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> No
 
 def test_init_finishes_an_unfinished_start(cluster: Cluster) -> None:
     plan = Plan("here", "e" * 32, b"s" * 32, Config())
-    assert records.propose(Run(plan), records.find_record("here"))
+    assert gcs.propose(Run(plan), gcs.find_record("here"))
     assert ensemble.init("here").id == plan.ensemble
-    assert records.is_running(plan)
+    assert gcs.is_running(plan)
 
 
 def test_a_slow_init_keeps_its_run_if_another_finished_the_start(cluster: Cluster) -> None:
@@ -124,10 +124,10 @@ def test_a_slow_init_keeps_its_run_if_another_finished_the_start(cluster: Cluste
     cluster.at("put", lambda: finished.append(ensemble.init("here")))
     mine = ensemble.init("here")
     assert finished[0].id == mine.id
-    plan = records.find_plan("here")
+    plan = gcs.find_plan("here")
     assert plan is not None
-    assert records.is_running(plan)
-    assert records.find_valid_view(plan) is not None
+    assert gcs.is_running(plan)
+    assert gcs.find_valid_view(plan) is not None
 
 
 def scanned_slowly(cluster: Cluster) -> tuple[Stop, Elsewhere]:
@@ -143,14 +143,14 @@ def scanned_slowly(cluster: Cluster) -> tuple[Stop, Elsewhere]:
 def test_a_slow_start_from_disks_does_not_undo_a_resize(cluster: Cluster) -> None:
     scanning, slow = scanned_slowly(cluster)
     ensemble.init("here", storage="/x")
-    plan = records.find_plan("here")
+    plan = gcs.find_plan("here")
     assert plan is not None
-    layout = records.find_layout(plan)
-    records.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
+    layout = gcs.find_layout(plan)
+    gcs.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
     scanning.go_on()
     slow.join()
-    assert records.find_plan("here") == plan
-    assert records.find_layout(plan).size == Size(5, 5)
+    assert gcs.find_plan("here") == plan
+    assert gcs.find_layout(plan).size == Size(5, 5)
     assert cluster.runs_of("here") == {plan.run_id}
 
 
@@ -182,9 +182,9 @@ def test_a_slow_shutdown_does_not_stop_the_next_run(cluster: Cluster) -> None:
     leaving.go_on()
     slow.join()
     assert cluster.running == runs
-    plan = records.find_plan("here")
+    plan = gcs.find_plan("here")
     assert plan is not None
-    assert records.is_running(plan)
+    assert gcs.is_running(plan)
 
 
 def test_an_interrupted_shutdown_can_be_repeated(cluster: Cluster) -> None:
@@ -225,7 +225,7 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
 
     def slowly(*of: Any) -> Any:
         gives = really(*of)
-        if records.find_plan("here") is None:
+        if gcs.find_plan("here") is None:
             cluster.reach("gone")
         return gives
 
@@ -234,7 +234,7 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
     cluster.at("gone", lambda: begun.append(ensemble.init("here", storage="/x")))
     ensemble.shutdown("here")
     assert len(begun) == 1
-    plan = records.find_plan("here")
+    plan = gcs.find_plan("here")
     assert plan is not None
     assert cluster.runs_of("here") == {plan.run_id}
     assert set(actors.actor_names(plan)) == {plan.actor_name(*member) for member in actors.members_of(plan)}

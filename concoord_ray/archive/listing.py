@@ -1,0 +1,94 @@
+"""Describe what archives hold: which times can be restored, from which snapshots, and who owns them."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+import msgspec
+
+from concoord_ray.archive.bucket import Bucket
+from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.manifest import NO_STATE, ChainLink, LinkKind
+from concoord_ray.errors import StorageCorrupt
+from concoord_ray.thread_pool import ThreadPool
+
+#: The number of links that are downloaded at once.
+_AT_ONCE = 16
+#: Of the objects that the latest state needs, at most so many are named as missing.
+_MOST_MISSING = 5
+
+
+class ListedSnapshot(msgspec.Struct, frozen=True):
+    """A snapshot in an archive. ``url`` is accepted wherever the URL of a backup is."""
+
+    url: str
+    slot: int
+    #: About when it was taken. Empty if the link after it is damaged or not written yet.
+    time: str
+
+
+class Contents(msgspec.Struct, frozen=True):
+    """The archive of one ensemble. Times are ISO 8601, in UTC."""
+
+    name: str
+    url: str
+    #: The earliest and the latest time that can be restored. Both are empty while the archive has no state.
+    earliest: str
+    latest: str
+    #: The periods in between that cannot be restored, because the log could not be uploaded.
+    gaps: tuple[tuple[str, str], ...]
+    next_slot: int
+    #: Whether the last owner has ended in order. If it has not, ``last_written`` is the time of its last link, and
+    #: ``hosts`` are the hosts of its members.
+    is_released: bool
+    last_written: str
+    hosts: tuple[str, ...]
+    snapshots: tuple[ListedSnapshot, ...]
+    #: The missing or damaged links and snapshots that this listing has found. Of the older ones it checks only a few.
+    faults: tuple[str, ...]
+    #: The URLs of the last states of owners that were replaced while they ran. The archive may lack their last calls.
+    fenced: tuple[str, ...]
+
+
+def list_archives(url: str, name: str | None = None) -> list[Contents]:
+    """Describe the archives of all ensembles under a URL, or that of one. Raises StorageError."""
+    names = Bucket(url).children("", only_folders=True) if name is None else [name]
+    chains = {each: Chain(url, each) for each in names}
+    return [_contents(each, chain, last) for each, chain in chains.items() if (last := chain.last()) is not None]
+
+
+def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
+    faults: list[str] = []
+
+    def read(number: int) -> ChainLink | None:
+        try:
+            return msgspec.structs.replace(chain.read(number), log=b"") if number <= last.number else None
+        except StorageCorrupt as error:
+            faults.append(str(error))
+            return None
+
+    keys, oldest = chain.snapshot_keys(), chain.oldest(last)
+    with ThreadPool(_AT_ONCE, "concoord-archive") as pool:
+        links = dict(zip(keys, pool.map(read, keys.values()), strict=True))
+    after_gaps = {each.number: each for each in links.values() if each and each.follows_gap}
+    before_gaps = ((read(number - 1), link) for number, link in after_gaps.items() if number > oldest.number)
+    gaps = tuple((time_text(before.as_of_ns), time_text(link.as_of_ns)) for before, link in before_gaps if before)
+    faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MOST_MISSING))
+    has_state = last.next_slot != NO_STATE
+    return Contents(
+        name,
+        str(chain),
+        time_text(oldest.as_of_ns) if has_state else "",
+        time_text(last.as_of_ns) if has_state else "",
+        gaps,
+        max(0, last.next_slot),
+        last.kind is LinkKind.RELEASE,
+        time_text(last.wall_ns),
+        tuple(sorted({each.host for each in last.members})),
+        tuple(
+            ListedSnapshot(chain.bucket.url_of(key), int(key.split("-")[1]), time_text(link.wall_ns) if link else "")
+            for key, link in links.items()
+        ),
+        tuple(sorted(set(faults))),
+        tuple(chain.fenced_states()),
+    )

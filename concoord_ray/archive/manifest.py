@@ -1,0 +1,198 @@
+"""A link is one object of an archive's chain. It says which run wrote it, and which state can be restored from it.
+
+A link is stored as magic bytes, a map in MessagePack, and a checksum. Unknown fields are ignored, so that a version of
+this package with another protocol can still tell who owns an archive.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.archive.timeline import ClockReading, Stretch, continued
+from concoord_ray.config import Config
+from concoord_ray.errors import StorageCorrupt, StorageError
+from concoord_ray.paxos.messages import Member
+from concoord_ray.protocol.log_segments import Segment, decode_segments
+
+_MAGIC = b"CCLK"
+_CHECKSUM_BYTES = 16
+_DEFAULTS = Config()
+#: ``ChainLink.next_slot`` while the archive has no state yet, because the run has begun from its nodes' disks.
+NO_STATE = -1
+
+
+class LinkKind(str, enum.Enum):
+    """The kind of a link, which says whether it begins, continues or ends the ownership of the archive."""
+
+    #: The first link of a run.
+    CLAIM = "claim"
+    #: The next part of the log, if there is any, and a sign of life.
+    LOG = "log"
+    #: The last link of a run that has ended in order.
+    RELEASE = "release"
+
+
+class RunInfo(msgspec.Struct, frozen=True):
+    """The run that has written a link."""
+
+    run_id: str
+    ensemble: str
+    generation: int
+    #: The name of its data directories. Runs that go on from the same disks have the same one.
+    data_name: str = msgspec.field(name="history")
+    protocol: int
+    python: str
+    #: Its numeric settings that differ from the defaults. Non-numeric settings are left out: they may contain secrets.
+    settings: dict[str, int | float] = {}
+    #: A hash of its secret, by which another cluster knows whether its own clients can call this run.
+    secret_id: str = ""
+    #: The URL at which it has the archive, by which a copy is recognized. Releases up to 0.2.0 wrote none.
+    url: str = ""
+
+    @property
+    def config(self) -> Config:
+        """The settings with which the run executes its log."""
+        known: dict[str, Any] = {name: self.settings[name] for name in Config.__struct_fields__ & self.settings.keys()}
+        return Config(**known)
+
+    @property
+    def retention_s(self) -> float:
+        """The run's ``archive_retention_s``."""
+        return self.settings.get("archive_retention_s", _DEFAULTS.archive_retention_s)
+
+
+def numeric_settings(config: Config) -> dict[str, int | float]:
+    """Return the value for ``RunInfo.settings``."""
+    defaults = msgspec.structs.asdict(_DEFAULTS)
+    values = ((name, getattr(config, name)) for name in defaults)
+    return {name: each for name, each in values if isinstance(each, (int, float)) and each != defaults[name]}
+
+
+class SnapshotRef(msgspec.Struct, frozen=True):
+    """A snapshot in the archive."""
+
+    #: The log after the snapshot is in the links from this number on.
+    first_link: int
+    slot: int
+    run_id: str
+    size_bytes: int
+    #: When it was taken.
+    wall_ns: int
+    #: The chain's ``effort_bytes`` before ``first_link``.
+    effort_bytes: int = 0
+    #: The chain's ``age_s`` when the snapshot was begun.
+    age_s: float = 0.0
+
+    @property
+    def key(self) -> str:
+        """The snapshot's key in the bucket.
+
+        The key includes ``wall_ns``, so that a deposed leader's late upload cannot overwrite another snapshot.
+        """
+        return f"snapshots/{self.first_link:012}-{self.slot}-{self.run_id}-{self.wall_ns}"
+
+
+class Contact(NamedTuple):
+    """A member, and where it listens."""
+
+    member: Member
+    host: str
+    port: int
+
+
+class Successor(msgspec.Struct, frozen=True):
+    """A cluster to which the owner of an archive hands it over."""
+
+    #: The id of that cluster's first run (``Plan.first_run_id``).
+    cluster: str
+    #: Its guest, and the replicas and registries of that. Both are empty if the cluster cannot be a guest.
+    run_id: str = ""
+    members: tuple[Contact, ...] = ()
+
+
+class ChainLink(msgspec.Struct, frozen=True):
+    """One link. The first has the number 1."""
+
+    number: int
+    kind: LinkKind
+    owner: RunInfo
+    #: When it was written, by the writer's clock.
+    wall_ns: int
+    #: The chain up to this link has every slot below ``next_slot``. These slots include all calls that were answered
+    #: before the wall time ``as_of_ns``. It goes back if the clock does.
+    as_of_ns: int
+    next_slot: int
+    #: The snapshot with which a restore begins. None if a restore replays the log from slot 0, in link 1.
+    snapshot: SnapshotRef | None = None
+    #: The owner's replicas and registries.
+    members: tuple[Contact, ...] = ()
+    #: The estimated cost, in bytes, of reading and replaying the chain up to this link. Its growth makes snapshots due.
+    effort_bytes: int = 0
+    #: Whether the slots between the previous link and ``snapshot`` are in no link (Rule A7).
+    follows_gap: bool = False
+    #: An encoded segment, or nothing.
+    log: bytes = b""
+    #: For how long the chain's owners have been writing it, by their monotonic clocks. Release 0.1.0 did not count.
+    age_s: float = 0.0
+    #: The stretch in which the previous link has ended, and those that begin in this one. Release 0.1.0 wrote none.
+    stretches: tuple[Stretch, ...] = ()
+    #: The id of the run that has written link 1. It tells this chain from one that was begun after its deletion.
+    founder: str = ""
+    #: In a release: the cluster that is to claim next. Others leave the archive to it for a time.
+    successor: Successor | None = None
+
+    @property
+    def first_link(self) -> int:
+        """The first link that a restore of this link's state reads."""
+        return 1 if self.snapshot is None else self.snapshot.first_link
+
+    def is_stale(self, watched_s: float) -> bool:
+        """Return whether this link no longer shows that its owner is alive, after ``watched_s`` without a newer one.
+
+        The link's wall time plays no part: with a wrong clock on either side, a living owner would lose its archive.
+        """
+        return watched_s >= self.owner.config.archive_takeover_s
+
+    def following(self, kind: LinkKind, owner: RunInfo, wall_ns: int) -> ChainLink:
+        """Return the next link, with the same state as this one and no log."""
+        link = replace(self, number=self.number + 1, kind=kind, owner=owner, wall_ns=wall_ns, members=())
+        return replace(link, follows_gap=False, log=b"", stretches=self.stretches[-1:], successor=None)
+
+    def with_readings(self, readings: Iterable[ClockReading], *, may_have_stopped: bool = False) -> ChainLink:
+        """Return this link with the ``stretches`` and the ``as_of_ns`` that follow from its readings of the clocks."""
+        stretches = continued(self.stretches, self.number, readings, may_have_stopped=may_have_stopped)
+        return replace(self, stretches=stretches, as_of_ns=stretches[-1].end_ns) if stretches else self
+
+    def segments(self, origin: str) -> list[Segment]:
+        """Return the log in this link. ``origin`` is the URL that errors name."""
+        return list(decode_segments(self.log, origin))
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(ChainLink).decode
+
+
+def encode_link(link: ChainLink) -> bytes:
+    """Return a link as bytes."""
+    checked = _MAGIC + _encode(link)
+    return checked + blake2b(checked, digest_size=_CHECKSUM_BYTES).digest()
+
+
+def decode_link(data: bytes, number: int, origin: str) -> ChainLink:
+    """Decode the link with this number. Raises StorageCorrupt, which names ``origin``, unless it is as written."""
+    checked, checksum = memoryview(data)[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    if not data.startswith(_MAGIC) or blake2b(checked, digest_size=_CHECKSUM_BYTES).digest() != checksum:
+        raise StorageCorrupt(f"{origin} is damaged: it does not match its checksum.")
+    try:
+        link = _decode(checked[len(_MAGIC) :])
+    except msgspec.MsgspecError as error:
+        raise StorageError(f"{origin} is of another format ({error}): use the version that wrote it.") from error
+    if link.number != number:
+        raise StorageCorrupt(f"{origin} is damaged: it holds link {link.number}.")
+    return link

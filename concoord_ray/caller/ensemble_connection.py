@@ -1,0 +1,475 @@
+"""Connect this process to ensembles. An attachment is the client for one ensemble, and the gateway of this node.
+
+An attachment is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
+an attachment never outlives the connection to its cluster.
+
+After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
+(``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
+ensemble itself knows of the loss, so it gets that error only if it goes on to use an old handle.
+
+A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
+child makes new attachments, with new sessions, from the addresses that its parent knew. For that the parent attaches,
+just before the fork, to the ensembles of its handles. Direct calls work in the child, and ``.remote()`` is refused.
+
+A child that ``multiprocessing`` starts by ``spawn`` or ``forkserver`` gets only the address of its parent's cluster. At
+its first call it joins that as a driver, and reads the secret from the GCS as any other process does.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import logging
+import multiprocessing
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from itertools import product
+from pathlib import Path
+from typing import Any, Protocol
+
+import ray
+from typing_extensions import override
+
+from concoord_ray.client import calls
+from concoord_ray.client.client import Client
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.actors import RayDiscovery, find_actor
+from concoord_ray.cluster.gcs import Plan
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
+from concoord_ray.net.handshake import Address
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import OWN, Command
+from concoord_ray.protocol.lineage import are_related
+from concoord_ray.ray_private.worker import (
+    TASKS,
+    OwnRefs,
+    actor_class,
+    connection_check,
+    is_forked,
+    is_worker,
+    own_refs,
+)
+from concoord_ray.ray_private.worker import worker_id as ray_worker_id
+from concoord_ray.roles.member_directory import Boot, Directory, gateway_index
+
+logger = logging.getLogger(__name__)
+
+#: How long to wait for a gateway to start, how often to check for it, and how often to ask Ray again to start it.
+_GATEWAY_TIMEOUT_S = 60.0
+_POLL_S = 0.002
+_ASK_AGAIN_S = 0.5
+#: How long ``ask_any`` waits for one ensemble before it asks the next: at first, and if none has answered by then.
+_ASK_NEXT_S = (2.0, 10.0)
+_IN_CHILD = (
+    "This process was forked, so it cannot ask Ray where the ensemble is now. If that was recovered, or has moved to "
+    "another cluster meanwhile, fork a new process from one that has called it since, or start processes by 'spawn'."
+)
+
+
+class Attachment:
+    """This process's connection to one ensemble."""
+
+    #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
+    #: function to run when the call has ended.
+    make_ref: Callable[[calls.PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
+    #: The ids of other ensembles of this lineage whose handles this process has used with this attachment.
+    relatives: frozenset[str] = frozenset()
+    #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
+    stopped_here = ""
+
+    def __init__(self, plan: Plan, worker_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
+        """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
+        self.plan = plan
+        #: Returns whether the connection to Ray on which this attachment was made is still open.
+        self._is_connected = connection_check()
+        boot = plan.boot(Role.CLIENT, 0)
+        self._is_inherited = bool(inherited_node_id)
+        name_callers()
+        discovery = None if self._is_inherited else _OwnDiscovery(boot, worker_id, known)
+        # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
+        description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
+        description += cluster_label(plan) if plan.config.archive else ""
+        node_id = inherited_node_id or _node_id()
+        self.node_id = node_id
+        self.client = Client(
+            boot,
+            discovery,
+            description,
+            lambda: ray_worker_id() == worker_id,
+            gateway=gateway_index(node_id),
+            start_gateway=None if self._is_inherited else self._start_gateway,
+            is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(worker_id),
+        )
+        if self._is_inherited:
+            self.client.tracker.advice = _IN_CHILD
+        self.client.learn(known)
+        self.client.start()
+        #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
+        #: Later refs of these methods come from the gateway.
+        self.needs_gateway: set[str] = set()
+        #: The gateway that this process last used, and its actor handle.
+        self._gateway: tuple[Member | None, Any] = None, None
+        if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.
+            self._start_gateway()
+
+    def is_usable(self) -> bool:
+        """Return whether this attachment can still carry calls."""
+        return not self.client.is_closed and self._is_connected()
+
+    def is_for(self, ensemble: str | None) -> bool:
+        """Return whether this attachment is known to serve the handles of an ensemble. None stands for any."""
+        return ensemble is None or ensemble == self.plan.ensemble or ensemble in self.relatives
+
+    def adopt(self, ensemble: str | None) -> None:
+        """Serve the handles of another ensemble from now on, if that is of this lineage."""
+        if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
+            stopped, self.stopped_here = self.stopped_here, ""
+            self.client.tracker.succeed(stopped)
+            self.relatives |= {ensemble}
+
+    def check_has_ray(self) -> None:
+        """Raise ConfigurationError if this process cannot have ObjectRefs."""
+        if self._is_inherited:
+            raise ConfigurationError(
+                "This process was forked from one that uses Ray, which does not work in forked children. Call "
+                "handle.method(...) or await handle.method.aio(...) here, or start the process by 'spawn'."
+            )
+
+    @functools.cached_property
+    def own_refs(self) -> OwnRefs | None:
+        """The factory of ObjectRefs that this process resolves itself; None if Ray does not allow that."""
+        return own_refs()
+
+    def gateway(self) -> Any:
+        """Return the actor of this node's gateway, which is to supply the ObjectRef of a call that has already started.
+
+        Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
+        refs, but a gateway with a connected client stays.
+        """
+        client, gateway = self.client, self.client.tracker.gateway
+        began_s = ask_at_s = time.monotonic()
+        sleeper = calls.Sleeper()
+        while (member := gateway.member) is None and not (client.is_on_loop or client.is_closed):
+            now_s = time.monotonic()
+            if now_s > began_s + _GATEWAY_TIMEOUT_S:
+                raise OutcomeUnknown(
+                    f"This node's gateway, which supplies ObjectRefs, did not start within {_GATEWAY_TIMEOUT_S:.0f} s: "
+                    f"see concoord.status(). The call may have been executed; any grant is released. Check the object "
+                    f"before a retry. Direct calls need no gateway."
+                )
+            if now_s >= ask_at_s:
+                ask_at_s = now_s + _ASK_AGAIN_S
+                client.on_loop(gateway.use)
+                self._start_gateway()
+            sleeper.sleep(_POLL_S)
+        if client.is_closed:  # The client may have left the gateway before this call got its ref.
+            raise client.tracker.closed_error(may_have_run=True)
+        if member is None or member != self._gateway[0]:
+            self._gateway = member, self._find_or_start_gateway()
+        return self._gateway[1]
+
+    def _is_current(self, worker_id: bytes) -> bool:
+        if _is_current(self.plan, worker_id):
+            return True
+        following = gcs.find_plan(self.plan.name)
+        self.client.tracker.replaced_by("" if following is None else following.ensemble)
+        return False
+
+    def _start_gateway(self) -> None:
+        if self.is_usable():
+            self._find_or_start_gateway()
+
+    def _find_or_start_gateway(self) -> Any:
+        if found := find_actor(self.plan.actor_name(Role.GATEWAY, self.node_id)):
+            return found
+        from concoord_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
+
+        return start_gateway(self.plan, self.node_id)
+
+
+class _OwnDiscovery(RayDiscovery):
+    """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
+
+    def __init__(self, boot: Boot, worker_id: bytes, known: Directory) -> None:
+        """The first answer is from ``known``, without a request. If those registries are silent, Ray is asked next."""
+        super().__init__(boot)
+        self._worker_id = worker_id
+        self._known = known.registries()
+
+    @override
+    async def registries(self) -> dict[int, tuple[Address, int]]:
+        if self._known:
+            known, self._known, self._run_id = self._known, {}, self._plan.run_id
+            return known
+        return await super().registries() if ray_worker_id() == self._worker_id else {}
+
+
+_attachments: dict[str, Attachment] = {}
+#: By name, the id of the last ensemble that this process has used and then stopped itself.
+_stopped_here: dict[str, str] = {}
+#: The names of the ensembles of which this process has had a handle.
+handled: set[str] = set()
+#: In a forked child: the plan, directory and node id of each of the parent's attachments.
+_inherited: dict[str, tuple[Plan, Directory, str]] = {}
+#: In a forked child: the parent's attachments, referenced here so that they are never finalized.
+_parents: list[Attachment] = []
+#: Reentrant, since a finalizer may make a call while its thread attaches.
+_lock = threading.RLock()
+
+
+class StandIn(Protocol):
+    """The ensembles of a ``testing.local()`` block, which take the place of those on Ray."""
+
+    #: The attachments to the ensembles that are running, by name.
+    running: dict[str, Attachment]
+
+    def start(self, name: str, settings: Mapping[str, Any]) -> Attachment:
+        """Return the attachment to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
+
+    def stop(self, name: str) -> None:
+        """Stop an ensemble, if it is running."""
+
+
+#: One for each open ``testing.local()`` block. Only the last one counts.
+_stand_ins: list[StandIn] = []
+
+
+@contextlib.contextmanager
+def standing_in(ensembles: StandIn) -> Iterator[None]:
+    """Make ``find_attachment`` look for every ensemble among ``ensembles``, within the ``with`` block."""
+    _stand_ins.append(ensembles)
+    try:
+        yield
+    finally:
+        _stand_ins.remove(ensembles)
+
+
+def stand_in() -> StandIn | None:
+    """Return the ensembles of ``testing.local()``, or None outside of its block."""
+    return _stand_ins[-1] if _stand_ins else None
+
+
+def check_has_members(what: str) -> None:
+    """Raise ConfigurationError inside ``testing.local()``. ``what`` names an operation that needs a real ensemble."""
+    if _stand_ins:
+        raise ConfigurationError(
+            f"{what} needs the members of a real ensemble, and this test has a local one. Use the fixture "
+            f"concoord_ensemble for it."
+        )
+
+
+def attachments() -> list[Attachment]:
+    """Return all attachments of this process."""
+    return [*_attachments.values(), *(each for block in _stand_ins for each in block.running.copy().values())]
+
+
+def find_attachment(name: str, ensemble: str | None = None, clients_id: str | None = None) -> Attachment | None:
+    """Return the attachment to the ensemble called ``name``, made if needed; None if there is no such ensemble.
+
+    A known attachment to this ``ensemble`` and ``clients_id`` is returned without asking GCS. Otherwise the result is
+    for the ensemble that has the name now.
+    """
+    if _stand_ins:
+        return _stand_ins[-1].start(name, {})
+    known = _attachments.get(name)
+    if known is not None and known.is_usable() and _is_meant(known, ensemble, clients_id):
+        return known
+    worker_id = ray_worker_id() or _join_parent()
+    if not worker_id:
+        return None
+    with _lock:
+        known = _attachments.get(name)
+        is_usable = known is not None and known.is_usable()
+        if known is not None and is_usable and _is_meant(known, ensemble, clients_id):
+            return known
+        plan, directory, node_id = _inherited.get(name, (None, Directory(()), ""))
+        if plan is None:
+            record = gcs.find_record(name)
+            if record.run is not None and not record.is_ending:
+                plan, directory = record.run.plan, record.run.directory
+        if plan is None:
+            return None
+        if known is not None and is_usable and plan.clients_id == known.plan.clients_id:
+            known.adopt(ensemble)  # The caller's ids are out of date.
+            return known
+        if known is not None and is_usable:
+            known.client.on_loop(known.client.tracker.gone, plan.ensemble)
+        elif known is not None:
+            known.client.close()
+        made = Attachment(plan, worker_id, directory, node_id)
+        if known is not None:
+            old = known.client.tracker  # If this process has closed it, it has given up its session.
+            made.client.tracker.succeed(old.last_used, old.left_session if is_usable or old.is_gone else OWN)
+        made.stopped_here = _stopped_here.pop(name, "")
+        made.adopt(ensemble)
+        _attachments[name] = made
+        return made
+
+
+def _is_meant(known: Attachment, ensemble: str | None, clients_id: str | None) -> bool:
+    return known.is_for(ensemble) and clients_id in (None, known.plan.clients_id)
+
+
+def _is_current(plan: Plan, worker_id: bytes) -> bool:
+    """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
+    if ray_worker_id() != worker_id:
+        return True
+    run = gcs.find_for_clients(plan)
+    return run is not None and run.phase is not gcs.Phase.ENDING
+
+
+def cluster_label(plan: Plan) -> str:
+    """Return the end of a session's description, which tells the clusters of one archive apart."""
+    return f" in cluster {plan.first_run_id[:8]}"
+
+
+def _program() -> str:
+    """Return the text that ``concoord ps`` shows before the pid: the actor's class, or else the script's name."""
+    name = actor_class() if is_worker() else Path(sys.argv[0] if sys.argv else "").name
+    return "" if name.startswith("-") or not name else f"{name}, "
+
+
+def _node_id() -> str:
+    return str(ray.get_runtime_context().get_node_id())
+
+
+def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> Attachment:
+    """Return the attachment to an ensemble. Raises ConfigurationError if there is none."""
+    found = _attachments.get(name)
+    if (
+        found is not None
+        and (found.plan.ensemble == ensemble or ensemble in found.relatives)
+        and clients_id is None
+        and not _stand_ins
+        and found.is_usable()
+    ):
+        return found  # The case of every call.
+    found = find_attachment(name, ensemble, clients_id)
+    if found is None:
+        if not ray.is_initialized():
+            raise ConfigurationError(
+                "Ray is not initialized here: call ray.init() or concoord.init() first. To join a cluster that another "
+                "program has started, call ray.init('auto')."
+            )
+        if gcs.find_record(name).is_ending:
+            if (known := _attachments.get(name)) is not None and known.client.tracker.is_recovered:
+                raise known.client.tracker.closed_error(may_have_run=False)
+            raise ConfigurationError(
+                f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
+            )
+        raise ConfigurationError(
+            f"There is no ensemble called {name!r} on this Ray cluster. Start it with concoord.init(name={name!r}); "
+            f"those that exist: {', '.join(gcs.plan_names()) or 'none'}."
+        )
+    return found
+
+
+def ask(
+    name: str, question: Command, *, readonly: bool = True, timeout_s: float | None = None
+) -> tuple[Attachment, Any]:
+    """Send a command to the ensemble called ``name``. Return the ``Attachment`` that was used, and the result.
+
+    If the ensemble that this process was attached to is gone, the command goes to the ensemble that has the name now.
+    """
+    while True:
+        attachment = attachment_to(name)
+        try:
+            return attachment, attachment.client.call(question, readonly=readonly, timeout_s=timeout_s)
+        except (NoSuchObject, QuorumLost):
+            if not attachment.client.is_gone or _stand_ins:
+                raise
+
+
+def ask_any(names: tuple[str, ...], question: Command) -> tuple[Attachment, Any]:
+    """Like ``ask``, for a read that any of several ensembles can answer. Those that are connected are asked first."""
+    connected = {each.plan.name for each in attachments()}
+    for timeout_s, name in product(_ASK_NEXT_S if names[1:] else (), sorted(names, key=lambda n: n not in connected)):
+        with contextlib.suppress(CallTimeout, ConfigurationError, OutcomeUnknown, QuorumLost):
+            return ask(name, question, timeout_s=timeout_s)
+    return ask(names[0], question)
+
+
+def detach(name: str, following: str = "") -> None:
+    """Close this process's connection to an ensemble that is about to be stopped.
+
+    Unfinished calls fail with an error that says that the ensemble was shut down, or that the ensemble with the id
+    ``following`` replaces it.
+    """
+    with _lock:
+        known = _attachments.pop(name, None)
+        if known is not None and known.client.tracker.last_used:
+            _stopped_here[name] = known.client.tracker.last_used
+    if known is not None:
+        known.client.tracker.replaced_by(following)
+        known.client.tracker.is_gone = True
+        known.client.close()
+
+
+def _detach_all() -> None:
+    while _attachments:
+        _attachments.popitem()[1].client.close()
+
+
+class _ClusterAddress:
+    """Is pickled as the address of the cluster that this process is connected to at that moment, or as ""."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (ray.get_runtime_context().gcs_address if ray_worker_id() else "",)
+
+
+def _for_children() -> dict[str, Any]:
+    """Return the settings that ``multiprocessing`` passes on to every child, however that is started."""
+    return getattr(multiprocessing.current_process(), "_config", {})
+
+
+def _join_parent() -> bytes:
+    """In a spawned child, connect to the Ray cluster of its parent. Return this process's worker id, if it has one."""
+    with _lock:
+        if type(address := _for_children().get(__name__)) is str and address and not ray_worker_id():
+            from concoord_ray.caller.ray_connection import connect  # noqa: PLC0415  # It would slow every first call.
+
+            connect(address)
+            _for_children()[__name__] = _ClusterAddress()  # After ray.shutdown this process does not join again.
+    return ray_worker_id()
+
+
+def _attach_for_child() -> None:
+    """Before a fork, find the members of the ensembles that the child may call. It cannot ask Ray for them."""
+    runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
+    for name in () if runs_program or _stand_ins or is_forked() or not ray_worker_id() else handled.copy():
+        try:
+            if (found := find_attachment(name)) is not None and not found.client.directory.members:
+                found.client.wait_until_open(found.plan.config.quorum_timeout_s)
+        except ConcoordError as error:
+            logger.warning("a forked child will not reach %r: %s", name, error)
+
+
+def _forget_in_child() -> None:
+    """Drop the parent's attachments in a forked child: their threads do not run here."""
+    global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
+    _lock = threading.RLock()
+    for name, attachment in _attachments.items():
+        _inherited[name] = (attachment.plan, attachment.client.directory, attachment.node_id)
+        _parents.append(attachment)
+        for descriptor in attachment.client.descriptors():
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+    _attachments.clear()
+
+
+def name_callers() -> None:
+    """In a Ray worker, identify each caller by its Ray task. A driver runs no tasks, so nothing changes there."""
+    if is_worker():
+        calls.name_callers_by(TASKS)
+
+
+name_callers()  # At import, so that even a task's first call is identified by that task.
+atexit.register(_detach_all)
+_for_children().setdefault(__name__, _ClusterAddress())
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)

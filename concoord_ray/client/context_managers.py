@@ -1,0 +1,573 @@
+"""``with`` statements over replicated objects, and other methods that run in the process of the caller.
+
+A block is entered only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's
+class declares which of its methods a block calls (``runtime.methods.with_block``).
+
+A signal handler can raise an exception, as Ctrl-C does, wherever a Python function begins, before its first line. So no
+``try`` in ``__exit__`` can guarantee that a lock is released. Instead each ``with`` statement gets an exit function of
+its own. Only the interpreter's stack refers to that function. The interpreter looks it up before it calls
+``__enter__``, and frees it when the statement is over, even if the function could not run. A finalizer (see
+``Client.finalize``) then releases the lock.
+
+So no frame may have the exit function in a variable: a traceback would keep the function alive, and the lock held.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import numbers
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from concoord_ray.client.call_sites import SourceLine, calling_line
+from concoord_ray.client.call_tracker import NO_RESULT
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
+from concoord_ray.client.client import Client
+from concoord_ray.client.current_grant import BlockContext
+from concoord_ray.errors import (
+    LOST_BY,
+    CallTimeout,
+    GrantLost,
+    NoSuchObject,
+    OutcomeUnknown,
+    Quarantined,
+    SessionExpired,
+)
+from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.commands import BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
+from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
+from concoord_ray.runtime.safe_repr import summary_of
+from concoord_ray.runtime.signatures import seconds_of
+
+logger = logging.getLogger(__name__)
+
+
+#: Makes a call from method name and arguments, in the name of one caller.
+MakeCall = Callable[[str, tuple[Any, ...], dict[str, Any]], Call]
+
+#: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
+_PLAIN_BLOCK, _FENCED_BLOCK = BlockCalls("acquire", "release"), BlockCalls("acquire_fenced", "release", "token")
+_GUARDED = int(MethodFlag.GUARDED)
+
+
+class Taking(NamedTuple):
+    """The calls by which a ``with`` block acquires and releases, in the name of one caller."""
+
+    client: Client
+    make: MakeCall
+    calls: BlockCalls
+    #: The objects that the block holds.
+    objects: Sequence[ObjectInfo]
+    #: Arguments of both calls.
+    args: tuple[Any, ...]
+    #: The block's own arguments. ``timeout`` is among them only if it sets a limit.
+    kwargs: Mapping[str, Any]
+    #: Whether the acquire may wait for a ``@when`` guard, which its own ``timeout`` does not limit.
+    is_guarded: bool
+    #: For a block over several objects: starts to release a grant in each by itself. The block's own release is refused
+    #: as a whole if one of them was deleted.
+    release_each: Callable[[Any], None] | None = None
+
+    def acquire(self) -> tuple[PendingCall, BlockContext]:
+        """Return the call that acquires for a new block, and that block."""
+        wait_s = seconds_of(self.kwargs["timeout"]) if "timeout" in self.kwargs else None
+        command = self.make(self.calls.enter, self.args, dict(self.kwargs))
+        is_exact = self.calls.grant == "token" or self.kwargs.get("ttl") is not None
+        context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact)
+        command = replace(command, block=context.id)
+        return PendingCall(command, False, PARKS, wait_s if self.is_guarded else None, wait_s), context
+
+    def is_grant(self, result: Any) -> bool:
+        """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
+        return result is not False and not (self.calls.grant and result == 0)
+
+    def release(self, context: BlockContext, grant: Any, error: BaseException | None) -> Call:
+        """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
+        calls = self.calls
+        named = {name: self.kwargs[name] for name in calls.shared if name in self.kwargs}
+        if calls.grant:
+            named[calls.grant] = receipt_of(grant)
+        if calls.reports_errors and error is not None:
+            named.update(error=summary_of(error)[:REASON_CHARACTERS], is_interrupted=not isinstance(error, Exception))
+        return replace(self.make(calls.leave, self.args, named), block=context.id)
+
+    def may_have_expired(self) -> bool:
+        """Return whether the grant may have ended by now: it has a time limit, or the lease was not renewed."""
+        is_limited = self.calls.reports_errors or self.kwargs.get("ttl") is not None
+        return is_limited or self.client.tracker.may_have_expired()
+
+
+class _BlockState:
+    """The acquire call and the release call of one ``with`` statement, or of one explicit call of ``__enter__``.
+
+    The statement ``with lock:`` takes these steps. ``async with`` and ``ExitStack`` take the same::
+
+        the interpreter            this record                       who can find it
+        1. looks up ``__exit__``   new; no ``taking``                the exit function, which ``_last`` points to
+        2. calls ``__enter__``     acquiring: has ``acquire``        the exit function, and its finalizer
+        3. runs the body           entered: has ``release``          the same
+        4. calls ``__exit__``      left: no ``taking``               the finalizer
+        5. frees the function      ``abandon``: does what is left    nobody
+
+    An interrupt can skip from step 2 or 3 to step 5, which then cancels or releases.
+
+    Step 2 must find the record of step 1, though Python passes nothing from one to the other. But it does nothing else
+    between them either. So ``_entering`` takes the thread's last lookup, if the same frame made it for the same object.
+    If not, ``__enter__`` was called by hand: it gets a new record, without a finalizer, which waits in
+    ``ContextManager._blocks``. A call of ``__exit__`` by hand brings a record that is still new, and takes that one.
+    """
+
+    #: The block's calls, while the block is entered. It is None before and after.
+    taking: Taking | None = None
+    #: Whether a finalizer watches the block's exit function. That is so for a ``with`` statement.
+    is_watched = False
+    acquire: PendingCall
+    context: BlockContext
+    #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
+    #: so it is executed once even if both start it.
+    release: PendingCall | None = None
+    #: The result of the acquire.
+    grant: Any = None
+    #: Whether the grant may have ended before the block did, as far as this process could tell by itself.
+    is_in_doubt = False
+    release_each: Callable[[Any], None] | None = None
+
+    def abandon(self, client: Client) -> None:
+        """Start the release, or cancel the acquire if no release is prepared yet. Runs on the client's loop.
+
+        This has no effect if the release has started already, or if the acquire has raised an error.
+        """
+        self.context.leave()
+        if not self.acquire.has_raised:
+            client.tracker.cancel(self.release or self.acquire)
+        self.acquire.is_taken = True
+
+
+class _LastLookup(threading.local):
+    """The exit function that this thread looked up last, and the id of the frame that looked it up."""
+
+    leave: weakref.ref[Any] | None = None
+    frame = 0
+
+
+_last = _LastLookup()
+
+
+class _ExitFunction:
+    """Descriptor for ``__exit__`` and ``__aexit__``: each lookup returns ``leave`` bound to a new ``_BlockState``."""
+
+    def __init__(self, leave: Callable[..., Any]) -> None:
+        self._leave = leave
+
+    def __get__(self, manager: object, owner: type | None = None) -> Callable[..., Any]:
+        given = () if manager is None else (manager,)  # ``contextlib.ExitStack`` asks the class.
+        leave = functools.partial(self._leave, *given, block=_BlockState())
+        _last.leave, _last.frame = weakref.ref(leave), id(sys._getframe(1))
+        return leave
+
+
+class ContextManager:
+    """Base of the objects that ``with`` and ``async with`` can enter. A block releases its grant exactly once.
+
+    Leaving a block waits for the release for at most ``quorum_timeout_s``. It then logs that the release is late, or
+    raises GrantLost if the grant may have expired during the block. If the block raises an exception, the caller gets
+    that exception even if the release fails.
+    """
+
+    def __init__(self) -> None:
+        #: Blocks entered by calling ``__enter__`` by hand, by caller.
+        self._blocks: dict[str, list[_BlockState]] = {}
+
+    def concoord_taking(self) -> Taking:
+        """Return the calls that acquire and release the object for the current caller."""
+        raise TypeError(f"{self!r} is not a context manager")
+
+    def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
+        """Return the calls of a block that has these arguments, for the current caller."""
+        raise TypeError(f"{self!r} has no blocks with arguments")
+
+    def __enter__(self) -> Any:
+        """Acquire the object, and return the result."""
+        taking = self.concoord_taking()
+        block = self._entering(taking)
+        try:
+            taking.client.run(block.acquire)
+            return self._entered(taking, block)
+        except BaseException:
+            taking.client.on_loop(block.abandon, taking.client)
+            raise
+
+    def __aenter__(self) -> Coroutine[Any, Any, Any]:
+        """Acquire the object without blocking the event loop, and return the result."""
+        taking = self.concoord_taking()
+        return self._enter(taking, self._entering(taking))
+
+    def _leave(self, *exception: Any, block: _BlockState) -> None:
+        error = exception[1] if len(exception) > 1 else None
+        client, block, release = self._leaving(block, error)
+        try:
+            if release.ending is None:
+                client.run(release)
+        except BaseException:
+            client.cancel(release)
+            raise
+        self._left(block, release, error)
+
+    def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
+        """Release the object. The call starts at once, before the result is awaited."""
+        error = exception[1] if len(exception) > 1 else None
+        client, block, release = self._leaving(block, error)
+        ended = None
+        if release.ending is None:
+            ended = release.awaitable()
+            client.begin(release)
+        return self._await_end(ended, block, release, error)
+
+    async def _await_end(
+        self, ended: Awaitable[None] | None, block: _BlockState, release: PendingCall, error: BaseException | None
+    ) -> None:
+        if ended is not None:
+            await ended
+        self._left(block, release, error)
+
+    if TYPE_CHECKING:
+
+        def __exit__(self, *_: object) -> None: ...
+
+        async def __aexit__(self, *_: object) -> None: ...
+
+    else:
+        __exit__ = _ExitFunction(_leave)
+        __aexit__ = _ExitFunction(_leave_async)
+
+    async def _enter(self, taking: Taking, block: _BlockState) -> Any:
+        client, window = taking.client, taking.client.windows[PARKS]
+        try:
+            window.wait(block.acquire)
+            window.enter(block.acquire)
+            ended = block.acquire.awaitable()
+            client.begin(block.acquire)
+            await ended
+            return self._entered(taking, block)
+        except BaseException:
+            client.on_loop(block.abandon, client)
+            raise
+        finally:
+            window.leave(block.acquire)
+
+    def _entering(self, taking: Taking) -> _BlockState:
+        """Return the state of the block that is being entered. Only ``__enter__`` and ``__aenter__`` may call this.
+
+        If the frame that calls ``__enter__`` has just looked up the exit function, this is a ``with`` statement, and
+        the state is the one bound to that function. Otherwise ``__enter__`` was called by hand, and the state is new.
+        """
+        leave = None if _last.leave is None else _last.leave()
+        _last.leave = None
+        if leave is not None and _last.frame == id(sys._getframe(2)) and (not leave.args or leave.args[0] is self):
+            block: _BlockState = leave.keywords["block"]
+            block.is_watched = True
+        else:
+            block = _BlockState()
+        block.taking, (block.acquire, block.context) = taking, taking.acquire()
+        if block.is_watched:
+            taking.client.finalize(leave, partial(block.abandon, taking.client))
+        return block
+
+    def _entered(self, taking: Taking, block: _BlockState) -> Any:
+        """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result.
+
+        Raises CallTimeout if the result is no grant.
+        """
+        ending = block.acquire.ending
+        assert ending is not None
+        try:
+            grant = unpack(ending)
+        except Exception:
+            # An item that cannot be unpickled here stays delivered, so that the attempt counts. Cancelling the call
+            # would put the item at the front of its queue, again and again.
+            block.acquire.has_raised = taking.calls.reports_errors
+            raise
+        if not taking.is_grant(grant):
+            block.acquire.has_raised = True
+            within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
+            raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
+        release = PendingCall(taking.release(block.context, grant, _INTERRUPTED), False, GIVES_BACK)
+        release.session = ending.session  # In a later session it could release another caller's grant.
+        if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
+            release.end(NO_RESULT)
+            block.acquire.has_raised = True
+        block.release, block.grant, block.release_each = release, grant, taking.release_each
+        block.acquire.is_taken = True
+        block.context.enter()
+        if not block.is_watched:
+            self._blocks.setdefault(current_owner(), []).append(block)
+        return grant
+
+    def _leaving(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
+        """Mark a block as left, and return its client, its state and its release call, which may have failed already.
+
+        If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. The block
+        that was last entered by hand is then used instead.
+        """
+        if block.taking is None:
+            owner = current_owner()
+            if owner not in self._blocks:  # A lock may be released by another thread.
+                if len(self._blocks) != 1:
+                    raise RuntimeError(f"{self!r} was exited, but was not entered by this caller or by just one other")
+                (owner,) = self._blocks
+            block = self._blocks[owner].pop()
+            if not self._blocks[owner]:
+                del self._blocks[owner]
+        taking, block.taking, release = block.taking, None, block.release
+        if taking is None or release is None:
+            raise RuntimeError(f"{self!r} was exited, but was not entered")
+        client = taking.client
+        if client.pid != os.getpid():
+            raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
+        assert type(release.command) is Call
+        if (task := release.command.owner.partition(IN_TASK)[2]) and task not in client.tracker.tasks:
+            block.acquire.has_raised = True  # The grant is back already. A release would add a permit.
+            release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
+        elif taking.calls.reports_errors:
+            release.command = taking.release(block.context, block.grant, error)
+        block.context.leave()
+        if client.is_gone:  # So are all its grants.
+            block.release_each = None
+        block.is_in_doubt = taking.may_have_expired()
+        release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
+        return client, block, release
+
+    def _left(self, block: _BlockState, release: PendingCall, error: BaseException | None) -> None:
+        """Check the result of the release, and raise its error if it failed.
+
+        If the block itself raised ``error``, the release's error is added to that exception's ``__notes__`` instead.
+        """
+        try:
+            self._check_release(block, release)
+        except Exception as refusal:
+            if error is None:
+                raise
+            _add_note(
+                error, f"At the end of the with block, releasing {self!r} raised {type(refusal).__name__}: {refusal}"
+            )
+
+    def _check_release(self, block: _BlockState, release: PendingCall) -> None:
+        """Raise the release's error; as GrantLost if it shows that the grant had ended, or may have."""
+        try:
+            release.result()
+        except OutcomeUnknown as late:
+            if block.is_in_doubt:
+                raise LOST_BY[OutcomeUnknown](f"{self!r} may have been lost during its block. {late}") from None
+            logger.warning("%r was not yet released when its with block ended: %s", self, late)
+        except Exception as error:
+            text = f"{self!r} was no longer held at the end of its block: {error}"
+            if isinstance(error, SessionExpired):
+                raise LOST_BY[SessionExpired](text) from None
+            if type(error) is NoSuchObject and (error.__cause__ is None or block.release_each is not None):
+                if block.release_each is not None:
+                    block.release_each(block.grant)
+                raise LOST_BY[NoSuchObject](text) from None
+            if type(error) is RuntimeError and "is_not_held" in vars(error):
+                raise GrantLost(text) from None
+            raise
+
+
+#: Stands for the exception of a block whose exit function could not run.
+_INTERRUPTED = KeyboardInterrupt("the with block was interrupted")
+
+
+class ObjectManager(ContextManager):
+    """Base of handles and proxies. They can be entered if the object has acquire and release, as in ``threading``."""
+
+    def concoord_info(self) -> ObjectInfo:
+        """Return the object's id, name, class and methods."""
+        raise TypeError(f"{type(self).__name__} does not say which methods it has")
+
+    def concoord_caller(self) -> tuple[Client, MakeCall]:
+        """Return the client, and a function that makes the object's commands for the current caller."""
+        raise TypeError(f"{type(self).__name__} does not say how it is called")
+
+    @override
+    def concoord_taking(self) -> Taking:
+        """Use the methods of a lock, with ``acquire_fenced`` if it exists, or the block that the class declares."""
+        methods = self.concoord_info().methods
+        if missing := [name for name in ("acquire", "release") if name not in methods]:
+            if isinstance(declared := self.concoord_info().about.in_caller.get("__enter__"), BlockCalls):
+                return self.concoord_taking_by(declared, {})
+            raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
+        return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, {})
+
+    @override
+    def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
+        is_guarded = bool(kwargs and self.concoord_info().methods.get(calls.enter, 0) & _GUARDED)
+        return Taking(*self.concoord_caller(), calls, (self.concoord_info(),), (), kwargs, is_guarded)
+
+    def concoord_in_caller(self, name: str) -> Any:
+        """Return a method that runs in this process, as the object's class has declared it."""
+        how = self.concoord_info().about.in_caller.get(name)
+        if how is None:  # The object is of an earlier release, and frozen since then.
+            raise Quarantined(f"{self!r} is quarantined. Resume it, and then get it again with concoord.get(...).")
+        if isinstance(how, BlockCalls):
+            return ForWith(self, name, how)
+        from concoord_ray.client.watch import WatchMethod  # noqa: PLC0415  # It would slow every first call.
+
+        return WaitFor(self) if isinstance(how, WaitLoop) else WatchMethod(self)
+
+
+def checked_timeout(timeout: Any) -> float | None:
+    """Return a call's timeout as a float. Raises TypeError or ValueError if it is not a positive number of seconds."""
+    if timeout is None:
+        return None
+    if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
+        raise TypeError(
+            f"options(timeout={timeout!r}): give a positive number of seconds, or None for no limit; not a "
+            f"{type(timeout).__name__}"
+        )
+    limit: Any = timeout
+    if not 0 < limit <= threading.TIMEOUT_MAX:
+        raise ValueError(
+            f"options(timeout={timeout!r}): give a positive number of seconds, at most {threading.TIMEOUT_MAX:.0f}, "
+            f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
+        )
+    return float(limit)
+
+
+def _add_note(error: BaseException, note: str) -> None:
+    """Do what ``BaseException.add_note`` does, which Python 3.10 does not have."""
+    try:
+        error.__notes__ = [*getattr(error, "__notes__", ()), note]  # type: ignore[attr-defined]
+    except Exception:  # Its class allows no attributes.
+        logger.warning("%s", note)
+
+
+# Methods that run in the caller's process, by means of the object's other methods.
+
+
+class _TimeLeft:
+    """The time that is left of a timeout. The timeout starts with the first wait."""
+
+    def __init__(self, timeout: float | None) -> None:
+        self._timeout = timeout
+        self._until_s: float | None = None
+
+    def left_s(self) -> float | None:
+        """Return the seconds left, None without a timeout."""
+        if self._timeout is None:
+            return None
+        now_s = time.monotonic()
+        if self._until_s is None:
+            self._until_s = now_s + self._timeout
+        return self._until_s - now_s
+
+
+class WaitFor:
+    """The ``wait_for`` method of a condition."""
+
+    def __init__(self, condition: ObjectManager) -> None:
+        self._condition = condition
+
+    def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+        """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
+        (client, make), deadline = self._condition.concoord_caller(), _TimeLeft(timeout)
+        result = predicate()
+        while not result:
+            left_s = deadline.left_s()
+            if left_s is not None and left_s <= 0:
+                break
+            if client.call(make("wait", (), {"timeout": left_s}), flags=PARKS, wait_s=seconds_of(left_s)) is False:
+                return predicate()
+            result = predicate()
+        return result
+
+    def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
+        """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
+        return self._loop(*self._condition.concoord_caller(), predicate, _TimeLeft(timeout), calling_line())
+
+    def remote(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
+        raise TypeError(
+            "The predicate of wait_for runs in the calling process, so there is no ObjectRef for it: call "
+            "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
+        )
+
+    async def _loop(
+        self, client: Client, make: MakeCall, predicate: Callable[[], Any], deadline: _TimeLeft, line: SourceLine
+    ) -> Any:
+        result = await _value(predicate)
+        while not result:
+            left_s = deadline.left_s()
+            if left_s is not None and left_s <= 0:
+                break
+            wait = make("wait", (), {"timeout": left_s})
+            if await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s), line=line) is False:
+                return await _value(predicate)
+            result = await _value(predicate)
+        return result
+
+
+async def _value(predicate: Callable[[], Any]) -> Any:
+    result = predicate()
+    return await result if inspect.isawaitable(result) else result
+
+
+class Acquisition(ContextManager):
+    """The result of ``lock.holding(...)`` and the like, for ``with``. It can be entered again and again."""
+
+    def __init__(self, target: object, taking: Callable[[], Taking]) -> None:
+        super().__init__()
+        self._target = target
+        self._taking = taking
+
+    def __repr__(self) -> str:
+        return repr(self._target)
+
+    @override
+    def concoord_taking(self) -> Taking:
+        return self._taking()
+
+
+class ForWith:
+    """A method whose result is for ``with``, such as ``lock.holding``."""
+
+    def __init__(self, target: ContextManager, name: str, calls: BlockCalls) -> None:
+        self._target = target
+        self._name = name
+        self._calls = calls
+
+    def __call__(self, timeout: Any = None, **kwargs: Any) -> Acquisition:
+        """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
+        name, parameters = self._name, self._calls.parameters
+        if unknown := next((each for each in kwargs if each not in parameters), None):
+            raise TypeError(
+                f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(parameters)}. To try "
+                f"without waiting, write {name}(timeout=0)."
+            )
+        if timeout is not None:
+            limit: Any = timeout
+            if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
+                raise TypeError(f"{name}(timeout={timeout!r}): give a number of seconds, or None for no limit")
+            if not 0 <= limit <= threading.TIMEOUT_MAX:
+                raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
+            kwargs["timeout"] = float(limit)
+        taking = partial(self._target.concoord_taking_by, self._calls, kwargs)
+        return Acquisition(self._target, taking)
+
+    def remote(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise TypeError. This method is only for ``with`` blocks, so it has no ``.remote()`` or ``.aio()``."""
+        raise TypeError(
+            f"{self._name}() is entered in this process, by with or async with. Without a block, use "
+            f"{self._calls.enter} and {self._calls.leave}."
+        )
+
+    aio = remote

@@ -1,0 +1,90 @@
+"""Read listings page by page, so that other calls run between the pages.
+
+The pages go by object id. So an object that exists all the time is listed once, even if the leader changes meanwhile.
+``read`` sends one read, and returns its result.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from msgspec.structs import replace
+
+from concoord_ray.client.client import Client
+from concoord_ray.client.sharded_families import PartsReached
+from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
+from concoord_ray.protocol.families import key_of
+from concoord_ray.runtime.typed import Keys
+
+if TYPE_CHECKING:
+    from concoord_ray.protocol.reports import SessionUses, Uses
+
+_Report = TypeVar("_Report", "Uses", "SessionUses")
+
+
+def list_all(read: Callable[[ListObjects], Any], command: ListObjects | None) -> Iterator[tuple[int, str]]:
+    """Yield the id and name of each object, in order of creation. Objects that are created meanwhile are left out."""
+    while command is not None:
+        found, command = _page(command, read(command))
+        yield from found
+
+
+def _page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], ListObjects | None]:
+    """Return the objects of a page, and the command for the next page, if there is one."""
+    found, after, below = decode_plain(result)
+    return found, replace(command, after=after, below=below) if after else None
+
+
+class KeyIterator(Keys):
+    """The result of a family's ``keys()``. If an ensemble cannot be reached, it raises after the keys of the others."""
+
+    def __init__(self, what: str, families: dict[str, int], client_of: Callable[[str], Client]) -> None:
+        """``families`` has the family's id in each ensemble, by the name that ``client_of`` takes."""
+        self._pages = deque((name, ListObjects(family=family)) for name, family in families.items())
+        self._client_of = client_of
+        self._progress = PartsReached(what, families)
+        self._found: deque[tuple[int, str]] = deque()
+
+    def __next__(self) -> str | int:
+        while self._pages and not self._found:
+            name, command = self._pages[0]
+            with self._progress.step(name):
+                self._add(self._client_of(name).call(command, readonly=True))
+            self._pages.popleft()
+        return self._take(StopIteration)
+
+    async def __anext__(self) -> str | int:
+        while self._pages and not self._found:
+            name, command = self._pages[0]
+            with self._progress.step(name):
+                self._add(await self._client_of(name).call_async(command, readonly=True))
+            self._pages.popleft()
+        return self._take(StopAsyncIteration)
+
+    def _add(self, result: bytes) -> None:
+        name, command = self._pages[0]
+        found, following = _page(command, result)
+        self._found += found
+        if following is not None:
+            self._pages.insert(1, (name, following))
+
+    def _take(self, end: type[Exception]) -> str | int:
+        if not self._found:
+            self._progress.check()
+            raise end
+        return key_of(self._found.popleft()[1])
+
+
+def all_uses(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
+    """Return one report for all pages."""
+    page, after = read(command)
+    report: _Report = decode(page)
+    while after:
+        page, after = read(replace(command, after=after))
+        more: _Report = decode(page)
+        used = sorted((*report.used, *more.used), key=lambda each: -each.n_waiting)[: command.limit]
+        report = dataclasses.replace(more, n_used=report.n_used + more.n_used, used=tuple(used))
+    return report

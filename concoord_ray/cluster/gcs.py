@@ -1,0 +1,610 @@
+"""Store one record for each ensemble name in Ray's GCS: which ensemble has the name, and where its members are.
+
+A **run** is the time from one start of an ensemble to its stop. For example, an ensemble with storage that is shut down
+and started again from its disks has had two runs. Each run has a random ``run_id``, which is in the record and in the
+names of the run's actors. So a slow process that is still starting or stopping an earlier run cannot touch a later one.
+The **current** run of a name is the one in the record.
+
+The record is a register with compare-and-set, built on the GCS's put-if-absent. It is a sequence of numbered values,
+and only the last value is valid. A change puts a value under the next number, unless that number is taken, and then
+deletes the older values. Numbers are never reused, so a change that was based on an outdated value fails. The phase of
+a run changes only in this way::
+
+    nothing ──▶ STARTING ──▶ RUNNING ──▶ ENDING ──▶ nothing, or STARTING of the run that replaces it
+                    └──────── given up ────▲
+
+So if one process gives up a start while another finishes it, exactly one of them succeeds. A recovered ensemble takes
+the name over in one step, so no other ensemble can take it in between. And the record of a stopped ensemble is not
+deleted: its last value says "nothing".
+
+With an archive, the name also passes from one run directly to the next while the cluster changes its ownership state
+(``succeed``). These runs have the same ``first_run_id``.
+
+Every function here blocks until the GCS answers. Never call one on a role's event loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import hashlib
+import secrets
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+from msgspec.structs import force_setattr, replace
+
+from concoord_ray.cluster.placement import Layout
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION, OtherVersion
+from concoord_ray.paxos.messages import Role, View, position_of
+from concoord_ray.ray_private.cluster import MonitorMode
+from concoord_ray.ray_private.worker import records
+from concoord_ray.roles.member_directory import Boot, Directory, MemberReport
+
+if TYPE_CHECKING:
+    from concoord_ray.archive.ownership import OwnershipRecord
+
+#: Ray's namespace for every actor and record of every ensemble of a cluster.
+NAMESPACE = "concoord"
+_TOKEN_BYTES = 8
+_SECRET_BYTES = 32
+#: Events are kept by kind, so that a thousand expired sessions do not hide an election.
+_EVENTS_PER_KIND = 8
+
+
+def new_secret() -> bytes:
+    """Return the secret for a new ensemble, which every process must prove to know when it connects to a member."""
+    return secrets.token_bytes(_SECRET_BYTES)
+
+
+def new_run_id() -> str:
+    """Return a random id for a new run."""
+    return secrets.token_hex(_TOKEN_BYTES)
+
+
+class Rescued(msgspec.Struct, frozen=True):
+    """The location of a directory that may be the only copy of an ensemble's state."""
+
+    host: str
+    path: str
+
+    def __str__(self) -> str:
+        return f"{self.path} on {self.host}"
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """The identity and settings of a run. They are fixed before its first actor starts."""
+
+    name: str
+    ensemble: str
+    secret: bytes
+    config: Config
+    #: Where the run's fencing tokens begin (``protocol.fencing_tokens``). A restart from the disks alone keeps it.
+    generation: int = 0
+    run_id: str = msgspec.field(default_factory=new_run_id)
+    #: The directory with the only copy of the state. Set for a run that a recovery is starting or stopping.
+    rescued: Rescued | None = None
+    #: The ids of earlier ensembles that a recovery has replaced by this one. Their data may still be on the disks.
+    replaced: tuple[str, ...] = ()
+    #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
+    #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
+    data_name: str = msgspec.field(default="", name="history")
+    #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
+    first_run_id: str = ""
+    #: Whether the ensemble has begun without a state, and not by a recovery or from an archive.
+    is_first: bool = True
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "first_run_id", self.first_run_id or self.run_id)
+
+    def __repr__(self) -> str:
+        return f"<plan of run {self.run_id} of {self.name!r} ({self.ensemble})>"  # Without the secret.
+
+    @classmethod
+    def of(cls, boot: Boot) -> Plan:
+        """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
+        identity = boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id
+        return cls(*identity, None, boot.replaced, boot.data_name, boot.first_run_id, boot.is_first)
+
+    def boot(self, role: Role, index: int) -> Boot:
+        """Return the arguments with which a member's process is started."""
+        return Boot(
+            self.name,
+            self.ensemble,
+            self.secret,
+            self.config,
+            role,
+            index,
+            NAMESPACE,
+            self.generation,
+            self.run_id,
+            self.replaced,
+            self.data_name,
+            self.first_run_id,
+            self.is_first,
+        )
+
+    @property
+    def clients_id(self) -> str:
+        """An id that runs share if their clients and gateways go on from one to the next, with their sessions."""
+        return hashlib.blake2b(self.first_run_id.encode(), key=self.secret, digest_size=_TOKEN_BYTES).hexdigest()
+
+    def actor_name(self, role: Role, index: int | str) -> str:
+        """Return the name of a member's or a gateway's actor in Ray."""
+        return f"{self.name}:{self.ensemble}:{self.clients_id if role is Role.GATEWAY else self.run_id}:{role}:{index}"
+
+    @property
+    def reconciler_name(self) -> str:
+        """The name of the reconciler's actor in Ray."""
+        return self.actor_name(Role.CLIENT, "reconciler")
+
+    @property
+    def controller_name(self) -> str:
+        """The name of the archive's controller in Ray. That actor outlives each run of its cluster."""
+        return f"{self.name}:{self.first_run_id}:controller"
+
+    @property
+    def group_name(self) -> str:
+        """The prefix of the names of the run's placement groups."""
+        return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
+
+    def has_actor(self, actor_name: str) -> bool:
+        """Return whether an actor name belongs to this run, which may share its gateways and controller."""
+        own = f"{self.name}:{self.ensemble}:{self.run_id}:", self.actor_name(Role.GATEWAY, "")
+        return actor_name.startswith(own) or actor_name == self.controller_name
+
+    def has_group(self, group_name: str) -> bool:
+        """Return whether the name of a placement group belongs to this run."""
+        return f"{group_name}:".startswith(f"{self.group_name}:")
+
+
+class Phase(str, enum.Enum):
+    """The phase of a run."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    ENDING = "ending"
+
+
+class LoggedEvent(msgspec.Struct, frozen=True, order=True):
+    """An event that a member has logged. ``time_s`` is the wall time on that member's node."""
+
+    time_s: float
+    kind: str
+    text: str
+
+
+class Starved(msgspec.Struct, frozen=True):
+    """Where, and at which niceness, a member is starved of CPU."""
+
+    node_id: str
+    niceness: int
+
+
+class Run(msgspec.Struct, frozen=True):
+    """Everything that the GCS stores about a run."""
+
+    plan: Plan
+    phase: Phase = Phase.STARTING
+    #: The members that have actors, and their nodes; None until they are first placed.
+    layout: Layout | None = None
+    #: The view of epoch 0, which names the acceptors' incarnations; None until it is decided. In a recovery the
+    #: replicas have no state before that, so only the process that has the snapshot may decide this view.
+    view: View | None = None
+    #: The latest events, newest first.
+    events: tuple[LoggedEvent, ...] = ()
+    #: The members and gateways that are starved of CPU, or were when they ended; by role and index.
+    starved: tuple[tuple[Role, int, Starved], ...] = ()
+    #: Whether this run restarts from disks whose newest view has ``View.is_last`` set. Such a run serves no calls, and
+    #: can only release its archive.
+    has_ended: bool = False
+    #: ``ownership``, as bytes: its classes would slow the first call of every process, also without an archive.
+    encoded_ownership: bytes = b""
+    #: The ``Reason`` for which the controller waits in this place, if it waits; and that, or its last error, in words.
+    waits_for: str = ""
+    obstacle: str = ""
+    protocol: int = PROTOCOL_VERSION
+    #: The replicas and registries, as each has reported itself at its last start. These are only hints.
+    started: tuple[MemberReport, ...] = ()
+
+    @property
+    def directory(self) -> Directory:
+        """The addresses at which a new client can try the members at once, before a registry has named them."""
+        is_serving = self.phase is Phase.RUNNING and not self.is_guest
+        members = (self.layout or Layout.first(self.plan.config)).members(self.plan.config) if is_serving else []
+        return Directory(tuple(each for each in self.started if (each.member.role, each.member.index) in members))
+
+    @property
+    def ownership(self) -> OwnershipRecord | None:
+        """The cluster's place towards the archive; None without one. A run is ``STARTING`` until it is the owner."""
+        if not self.encoded_ownership:
+            return None
+        from concoord_ray.archive.ownership import OwnershipRecord  # noqa: PLC0415
+
+        return msgspec.msgpack.decode(self.encoded_ownership, type=OwnershipRecord)
+
+    def at(self, ownership: OwnershipRecord) -> Run:
+        """Return this run in another place."""
+        return replace(self, encoded_ownership=msgspec.msgpack.encode(ownership), waits_for="", obstacle="")
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether the run has an archive, and owns it."""
+        return (ownership := self.ownership) is not None and ownership.is_owner
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the run has an archive, and is about to own it."""
+        return (ownership := self.ownership) is not None and ownership.is_claiming
+
+    @property
+    def has_members(self) -> bool:
+        """Whether the run has members, which only a mere client of another cluster has not."""
+        return (ownership := self.ownership) is None or ownership.has_members
+
+    @property
+    def is_guest(self) -> bool:
+        """Whether the members of another cluster serve this run's clients. A mere client counts too."""
+        return (ownership := self.ownership) is not None and ownership.is_outside
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a shutdown is under way, and does not only wait for the cluster's holders."""
+        return (ownership := self.ownership) is not None and ownership.is_leaving(self.waits_for)
+
+
+class NameRecord(NamedTuple):
+    """The record of an ensemble name, as read at one moment. ``run`` is None if no ensemble has the name."""
+
+    name: str
+    #: The number of the value that was read; the next change puts the next number.
+    number: int
+    run: Run | None = None
+
+    @property
+    def plan(self) -> Plan | None:
+        """The identity and settings of the current run, or None if no ensemble has the name."""
+        return None if self.run is None else self.run.plan
+
+    @property
+    def phase(self) -> Phase | None:
+        """The phase of the run."""
+        return None if self.run is None else self.run.phase
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the run is being stopped."""
+        return self.phase is Phase.ENDING
+
+
+class _AnyRun(msgspec.Struct):
+    """The part of a ``Run`` that every release can read. Release 0.1.0 did not record its protocol."""
+
+    protocol: int = FIRST_PROTOCOL
+
+
+_NO_RUN = msgspec.msgpack.encode(None)
+
+
+def find_record(name: str) -> NameRecord:
+    """Read the record of an ensemble name.
+
+    Raises OtherVersion if a release with another protocol runs the ensemble. This one would misread its record, and
+    could stop it without saving its last calls.
+    """
+    number, value = _last_value(name)
+    found = msgspec.msgpack.decode(value, type=_AnyRun | None)
+    if found is not None and found.protocol != PROTOCOL_VERSION:
+        release = "release 0.1.0" if found.protocol == FIRST_PROTOCOL else "another release"
+        raise OtherVersion(
+            f"The ensemble {name!r} was started by {release} of concoord_ray, so this release can neither call nor "
+            f"stop it. Nothing was changed. Use that release here too. To update, call concoord.shutdown({name!r}) "
+            f"with that release, and only then install this one on every node."
+        )
+    return NameRecord(name, number, msgspec.msgpack.decode(value, type=Run | None))
+
+
+def _last_value(name: str) -> tuple[int, bytes]:
+    while number := max(_numbers(name), default=0):
+        if (value := records().get(_key(name, number))) is not None:  # Otherwise a later value has replaced it.
+            return number, value
+    return 0, _NO_RUN
+
+
+def _change(record: NameRecord, run: Run | None) -> bool:
+    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read."""
+    number = record.number + 1
+    encoded = msgspec.msgpack.encode(run)
+    key = _key(record.name, number)
+    existed = records().put(key, encoded, overwrite=False)
+    # Ray repeats a put whose answer was lost, and then finds its own value.
+    if existed and records().get(key) != encoded:
+        return False
+    numbers = _numbers(record.name)
+    last = max(numbers, default=0)
+    for passed in numbers:
+        if passed < last:
+            records().delete(_key(record.name, passed))
+    return last == number  # Otherwise a later value exists: ours was replaced, or came too late.
+
+
+def find_plan(name: str) -> Plan | None:
+    """Return the ``Plan`` of the ensemble called ``name``, even if it is starting or ending; None if there is none."""
+    return find_record(name).plan
+
+
+def find_run(plan: Plan) -> Run | None:
+    """Return the GCS's record of the run that ``plan`` identifies, or None if that run no longer has its name."""
+    run = find_record(plan.name).run
+    return run if run is not None and run.plan.run_id == plan.run_id else None
+
+
+def find_current(plan: Plan) -> Run | None:
+    """Return the run that ``plan`` identifies, or the one that has succeeded it. Return None after a shutdown."""
+    run = find_record(plan.name).run
+    return run if run is not None and run.plan.first_run_id == plan.first_run_id else None
+
+
+def find_for_clients(plan: Plan) -> Run | None:
+    """Return the run that the clients and gateways of ``plan`` belong to now, or None if they belong to none."""
+    run = find_current(plan)
+    return run if run is not None and run.plan.secret == plan.secret else None
+
+
+def propose(run: Run, record: NameRecord) -> bool:
+    """Take an unused ensemble name for ``run``, and return whether that succeeded.
+
+    It fails if the name has a run already, or if ``record`` is out of date. A put can succeed and still look like a
+    failure, because another process has at once stored a later value for the same run. So after a failure the record is
+    read again.
+    """
+    return record.run is None and (_change(record, run) or find_run(run.plan) is not None)
+
+
+def _update(plan: Plan, change: Callable[[Run], Run | None]) -> Run | None:
+    """Apply ``change`` to the plan's run and return the result. Return None if that is not the current run."""
+    while True:
+        record = find_record(plan.name)
+        if record.run is None or record.run.plan.run_id != plan.run_id:
+            return None
+        run = change(record.run)
+        if run == record.run or _change(record, run):
+            return run
+
+
+def mark_running(plan: Plan) -> bool:
+    """Mark the run as completely started. Return False if it was too late: the run is being stopped, or is gone."""
+
+    def running(run: Run) -> Run:
+        if run.phase is not Phase.STARTING:
+            return run
+        run = replace(run, plan=replace(plan, rescued=None), phase=Phase.RUNNING)
+        return run if run.ownership is None else run.at(run.ownership.as_owner())
+
+    run = _update(plan, running)
+    return run is not None and run.phase is Phase.RUNNING
+
+
+def give_up(plan: Plan) -> bool:
+    """Abandon a start by marking the run as ending. Return False if the run has started already, or is gone."""
+    run = _update(plan, lambda run: replace(run, plan=plan, phase=Phase.ENDING) if run.phase is Phase.STARTING else run)
+    return run is not None and run.phase is Phase.ENDING
+
+
+def mark_ending(plan: Plan) -> bool:
+    """Mark the run as ending, so that nobody joins it. Return False if it is gone."""
+
+    def ended(run: Run) -> Run:
+        return replace(run, plan=run.plan if plan.rescued is None else plan, phase=Phase.ENDING)
+
+    return _update(plan, ended) is not None
+
+
+def is_running(plan: Plan) -> bool:
+    """Return whether this run has started, and is not being stopped."""
+    run = find_run(plan)
+    return run is not None and run.phase is Phase.RUNNING
+
+
+def is_active(plan: Plan) -> bool:
+    """Return whether the plan's run is the current one, and is either starting or running."""
+    run = find_run(plan)
+    return run is not None and run.phase is not Phase.ENDING
+
+
+def is_guest(plan: Plan) -> bool:
+    """Return whether the plan's run is the current one, and the members of another cluster serve its clients."""
+    run = find_run(plan)
+    return run is not None and run.is_guest
+
+
+def check_is_owner(name: str, what: str) -> None:
+    """Raise ConfigurationError if this cluster is only a guest of the ensemble. ``what`` names the refused call."""
+    run = find_record(name).run
+    if run is not None and run.is_guest:
+        raise ConfigurationError(
+            f"The ensemble {name!r} runs in another cluster, and this one is only its guest. Call {what} there."
+        )
+
+
+def succeed(old: Run, new: Run) -> bool:
+    """Replace the run ``old`` by ``new``, which may be the same run in another place. Return whether that was done.
+
+    It is not done if ``old`` has left its place since it was read, or is being stopped.
+    """
+
+    def succeeded(run: Run) -> Run:
+        if run.ownership != old.ownership or run.phase is Phase.ENDING:
+            return run
+        if new.plan.run_id != run.plan.run_id:
+            return replace(new, events=run.events)
+        return replace(run, encoded_ownership=new.encoded_ownership, waits_for=new.waits_for, obstacle=new.obstacle)
+
+    _update(old.plan, succeeded)
+    run = find_run(new.plan)
+    return run is not None and run.ownership == new.ownership and run.phase is not Phase.ENDING
+
+
+def change_ownership(run: Run, ownership: OwnershipRecord) -> bool:
+    """Move a run to another place, on the terms of ``succeed``."""
+    return succeed(run, run.at(ownership))
+
+
+def erase(plan: Plan, following: Run | None = None) -> None:
+    """Remove a stopped run from the GCS. If ``following`` is given, that run takes over the name in the same step.
+
+    This does nothing if the stopped run has been removed already.
+    """
+    _update(plan, lambda _: following)
+
+
+def find_view(plan: Plan) -> View | None:
+    """Return the view of epoch 0, None until it is decided."""
+    run = find_run(plan)
+    return None if run is None else run.view
+
+
+def find_valid_view(plan: Plan) -> View | None:
+    """Return the view of epoch 0 for a member to join. Return None if it is undecided, or the run is ending or over."""
+    run = find_run(plan)
+    return None if run is None or run.phase is Phase.ENDING else run.view
+
+
+def propose_view(plan: Plan, view: View) -> View:
+    """Decide the view of epoch 0, unless it is decided; return the decided one."""
+    run = _update(plan, lambda run: run if run.view is not None else replace(run, view=view))
+    return view if run is None or run.view is None else run.view
+
+
+def find_layout(plan: Plan) -> Layout:
+    """Return the run's recorded layout, or ``Layout.first`` if none is recorded or the run is gone."""
+    run = find_run(plan)
+    return Layout.first(plan.config) if run is None or run.layout is None else run.layout
+
+
+def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
+    """Replace the layout if it is still ``old``; return whether it is ``new`` now."""
+
+    def change(run: Run) -> Run:
+        return replace(run, layout=new) if (run.layout or Layout.first(plan.config)) == old else run
+
+    run = _update(plan, change)
+    return run is not None and run.layout == new
+
+
+def drained_nodes() -> set[str]:
+    """Return the ids of the nodes marked by ``concoord drain``. The members of all ensembles must leave these nodes."""
+    return {key.removeprefix("drain:") for key in records().keys("drain:")}
+
+
+def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
+    """Add a node to ``drained_nodes``, or remove it. ``patience_s`` is how long the drain may wait for holders."""
+    if is_drained:
+        records().put(f"drain:{node_id}", str(patience_s).encode(), overwrite=True)
+    else:
+        records().delete(f"drain:{node_id}")
+
+
+def drain_patience_s(node_id: str) -> float:
+    """Return how long the drain of a node may wait for holders; 0 if ``concoord drain`` has not marked it."""
+    return float(records().get(f"drain:{node_id}") or 0)
+
+
+def find_monitor_mode(head_id: str) -> MonitorMode | None:
+    """Return the mode of Ray's monitor on this head node, None if no process there has recorded it yet."""
+    found = records().get(f"monitor:{head_id}")
+    return None if found is None else MonitorMode(found.decode())
+
+
+def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
+    """Record the mode of Ray's monitor for processes on other nodes. It never changes while the head node lives."""
+    records().put(f"monitor:{head_id}", mode.value.encode(), overwrite=False)
+
+
+def find_losses() -> list[str]:
+    """Return what no longer holds with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
+    return msgspec.msgpack.decode(records().get("losses") or msgspec.msgpack.encode([]), type=list[str])
+
+
+def set_losses(losses: list[str]) -> None:
+    """Record the result of ``ray_private.self_test``."""
+    records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
+
+
+def find_job_default(job_id: str) -> str | None:
+    """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
+    found = records().get(f"default:{job_id}")
+    return None if found is None else found.decode()
+
+
+def set_job_default(job_id: str, name: str) -> None:
+    """Record the name of a job's default ensemble. An empty name clears the default."""
+    records().put(f"default:{job_id}", name.encode(), overwrite=True)
+
+
+def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
+    """Add events to the run's record, which keeps only the newest events of each kind. Safe to repeat."""
+
+    def added(run: Run) -> Run:
+        kept: list[LoggedEvent] = []
+        for event in sorted({*events, *run.events}, reverse=True):
+            if sum(other.kind == event.kind for other in kept) < _EVENTS_PER_KIND:
+                kept.append(event)
+        return replace(run, events=tuple(kept))
+
+    if (run := find_current(plan)) is not None:
+        _update(run.plan, added)
+
+
+def find_events(name: str) -> tuple[LoggedEvent, ...]:
+    """Return the latest events of the name's current run, newest first."""
+    run = find_record(name).run
+    return () if run is None else run.events
+
+
+def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> None:
+    """Record that a member is starved of CPU, or with None that it is not. Safe to repeat."""
+
+    def changed(run: Run) -> Run:
+        others = tuple(each for each in run.starved if each[:2] != (role, index))
+        return msgspec.structs.replace(run, starved=others if starved is None else (*others, (role, index, starved)))
+
+    _update(plan, changed)
+
+
+def set_started(plan: Plan, report: MemberReport) -> None:
+    """Record a member's address in place of that of its predecessor, which had the same role and position."""
+
+    def place_of(each: MemberReport) -> tuple[Role, int]:
+        return each.member.role, position_of(each.member.index)
+
+    def changed(run: Run) -> Run:
+        return replace(run, started=(*(each for each in run.started if place_of(each) != place_of(report)), report))
+
+    _update(plan, changed)
+
+
+def plan_names() -> list[str]:
+    """Return the names of all ensembles of the cluster, whichever release runs them."""
+    names = {key.split(":")[1] for key in records().keys("plan:")}
+    return sorted(name for name in names if _last_value(name)[1] != _NO_RUN)
+
+
+def find_plans() -> list[Plan]:
+    """Return the plans of the cluster's ensembles, except those that a release with another protocol runs."""
+    found = []
+    for name in plan_names():
+        with contextlib.suppress(OtherVersion):
+            found.append(find_plan(name))
+    return [plan for plan in found if plan is not None]
+
+
+def _numbers(name: str) -> list[int]:
+    return [int(key.split(":")[2]) for key in records().keys(f"plan:{name}:")]
+
+
+def _key(name: str, number: int) -> str:
+    return f"plan:{name}:{number}"

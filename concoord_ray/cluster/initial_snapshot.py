@@ -1,0 +1,141 @@
+"""Turn saved state into the snapshot from which a run starts.
+
+The log is replayed beside one of the run's replicas (``roles.replay``), because a replica has the members' libraries
+and memory for the state. The calling process then only rewrites the snapshot's core, and loads no user code.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+import ray
+
+from concoord_ray.archive.chain import time_text
+from concoord_ray.cluster import actors
+from concoord_ray.cluster.gcs import Plan
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, Quarantined
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import ListMissingCode, Resume
+from concoord_ray.protocol.saved_state import SavedState
+
+if TYPE_CHECKING:
+    from concoord_ray.client.client import Client
+    from concoord_ray.machine.state_machine import StateMachine
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.2
+
+#: A callback for the progress of slow work. Its arguments are a description, the amount done, and the total amount.
+OnProgress = Callable[[str, int, int], None]
+
+
+def unobserved(_what: str, _done: int, _total: int) -> None:
+    """Ignore progress."""
+
+
+@contextmanager
+def step(progress: OnProgress, what: str) -> Iterator[None]:
+    """Report the beginning and the end of work whose progress cannot be measured."""
+    progress(what, 0, 0)
+    yield
+    progress(what, 1, 1)
+
+
+class Restored(NamedTuple):
+    """The state from which a run starts: one snapshot, into which any saved log has been replayed."""
+
+    #: A snapshot of the ensemble that is to start, without view and size.
+    seed: bytes
+    #: The first slot that the state does not have.
+    next_slot: int
+    #: The wall time of the state's last slot, 0 if there is no such slot.
+    wall_ns: int
+    #: Whether any object is quarantined.
+    has_quarantines: bool = False
+
+    @property
+    def end(self) -> str:
+        """Where the state ends, for messages: "slot 17 (2026-03-01T12:00:05.250+00:00)"."""
+        return f"slot {self.next_slot} ({time_text(self.wall_ns)})" if self.wall_ns else f"slot {self.next_slot}"
+
+
+def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> Restored:
+    """Replay ``saved``, and return the result as the initial state of the run that ``plan`` identifies.
+
+    The run's members must have started, and have no view yet.
+
+    Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replayed``.
+    """
+    index = min(index for role, index in actors.members_of(plan) if role is Role.REPLICA) if saved.values else 0
+    machine = unloaded(SavedState.of(replayed(plan, index, saved, until_s, progress)) if saved.values else saved)
+    for each in machine.quarantined:
+        logger.warning("in the restored state of %r, %s", plan.name, each)
+    seed = machine.moved_to(plan.ensemble, plan.generation)
+    return Restored(seed, machine.next_slot, machine.state.wall_ns, bool(machine.quarantined))
+
+
+def retry_missing_code(client: Client) -> None:
+    """Resume the objects that were quarantined for missing code, since a run that has just started may have it.
+
+    Each attempt is an ordinary ``Resume`` in the log. If it fails, the object stays as it is, with its kept calls. A
+    failure costs the replicas a rollback, so the other objects with the same cause are not tried then.
+    """
+    name = client.boot.name
+    try:
+        for object_ids in client.call(ListMissingCode(), readonly=True):
+            try:
+                for object_id in object_ids:
+                    with suppress(NoSuchObject):  # It was deleted meanwhile.
+                        client.call(Resume(object_id))
+                logger.warning("%r has resumed %d objects whose code was missing", name, len(object_ids))
+            except Quarantined as error:
+                logger.info("%r has tried missing code again: %s", name, error)
+    except ConcoordError as error:
+        logger.warning("%r has not tried its missing code again; concoord.resume does that: %s", name, error)
+
+
+def unloaded(saved: SavedState) -> StateMachine:
+    """Return the state in the snapshot of ``saved``, with all objects still pickled.
+
+    Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
+    """
+    from concoord_ray.machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
+
+    saved.check_python()
+    machine = StateMachine(saved.ensemble)
+    if saved.snapshot:
+        machine.restore(saved.snapshot, load=False)
+    return machine
+
+
+def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> bytes:
+    """Have the replica at ``index`` replay ``saved``, apart from its own state, and return the resulting snapshot.
+
+    Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
+    """
+    actor, total = actors.find_actor(plan.actor_name(Role.REPLICA, index)), len(saved.values)
+    text = f"Replica {index} of {plan.name!r} has not replayed the {total} slots of the saved log"
+    if actor is None:
+        raise ConfigurationError(f"{text}: it is gone. Try again.")
+    key = secrets.token_hex(8)
+    result = actor.replay.remote(key, saved, max(1.0, until_s - time.monotonic()))
+    try:
+        while not actors.wait([result], _LOOK_AGAIN_S):
+            if time.monotonic() > until_s:
+                raise CallTimeout(f"{text} in time. Try again with a larger timeout_s.")
+            for count in actors.wait([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
+                progress("Replaying the log", ray.get(count), total)
+        snapshot: bytes = ray.get(result)
+    except ray.exceptions.RayError as error:
+        cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+        if isinstance(cause, ConcoordError):
+            raise cause from None
+        raise ConfigurationError(f"{text}: {cause}") from error
+    progress("Replaying the log", total, total)
+    return snapshot

@@ -1,0 +1,101 @@
+"""A constructor's arguments as texts, by which a later process can tell whether it asks for the same object.
+
+A short plain value, or a handle, is its repr. The repr of anything else may hide a difference, or differ between equal
+values, so it is only shown, and followed by a hash that is compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import reprlib
+from collections.abc import Callable
+from types import CodeType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.pickling.comparing import ExactWalk, Unreadable
+from concoord_ray.pickling.digest import TooTangled
+from concoord_ray.pickling.tracebacks import own_constants
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
+
+_LONGEST_TEXT = 80
+#: What a comparison leaves out: all before a hash, the end of a whole float, and the ensemble in an old handle.
+_NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$| in '[^']*'(?=>$)", re.DOTALL)
+
+#: Returns the description of a handle's object, or of a replicated object; None for any other value.
+InfoOf = Callable[[Any], "ObjectInfo | None"]
+
+
+def argument_texts(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the texts of the arguments that are given, by parameter name. One that cannot be read is left out."""
+    try:
+        given = dict(read_signature(cls).bind(*args, **kwargs).arguments)
+    except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
+        given = {"args": args, "kwargs": kwargs}
+    return _texts(given, info_of)
+
+
+def default_texts(cls: type) -> dict[str, str]:
+    """Return the texts of the values that the constructor's parameters have if no argument is given."""
+    try:
+        bound = read_signature(cls).bind_partial()
+    except (TypeError, ValueError):
+        return {}
+    bound.apply_defaults()
+    return _texts(bound.arguments, lambda _: None)
+
+
+def differ(stored: str, text: str) -> bool:
+    """Return whether two texts are of different values. Release 0.2.0 hashed long strings otherwise: those pass."""
+    return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text) and "... (SHA-256 " not in stored
+
+
+def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    texts = {}
+    for name, value in values.items():
+        if (info := info_of(value)) is not None:
+            texts[name] = _handle_text(info)
+        elif type(value) in PLAIN_TYPES and len(text := repr(value)) <= _LONGEST_TEXT:
+            texts[name] = text
+        else:
+            with contextlib.suppress(TooTangled, Unreadable):
+                digest = _EqualityWalk(info_of).hashed([value])[-6:].hex()
+                texts[name] = f"{_Shown().repr(value)[:_LONGEST_TEXT]} (hash {digest})"
+    return texts
+
+
+def _handle_text(info: ObjectInfo) -> str:
+    return f"<concoord handle {info.class_name} {f'#{info.object_id}' if info.name is None else repr(info.name)}>"
+
+
+class _Shown(reprlib.Repr):
+    """On a replica, shows an object by its class: its repr may be another on the other replicas."""
+
+    @override
+    def repr_instance(self, x: Any, level: int) -> str:
+        is_shown = executing() is None or type(x) in PLAIN_TYPES
+        return ADDRESS.sub("", super().repr_instance(x, level)) if is_shown else f"<{type(x).__name__}>"
+
+
+class _EqualityWalk(ExactWalk):
+    """Takes 5.0 for 5, and leaves out a class's module, which is ``__main__`` in a script and another in its tasks."""
+
+    def __init__(self, info_of: InfoOf) -> None:
+        super().__init__(lambda _: None)
+        self._info_of = info_of
+
+    @override
+    def hashed(self, value: Any) -> bytes:
+        if (info := self._info_of(value)) is not None:
+            value = _handle_text(info)
+        elif type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
+            value = value.replace(co_consts=own_constants(value))
+        return super().hashed(int(value) if type(value) is float and value.is_integer() else value)
+
+    @override
+    def _name(self, cls: type) -> str:
+        return super()._name(cls).rpartition(".")[2]

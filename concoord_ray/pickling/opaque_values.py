@@ -1,0 +1,426 @@
+"""Sealed values: a container keeps a value as the bytes that the caller sent, and hands those bytes back.
+
+So replicas need neither the value's libraries nor the time to unpickle it. A value takes this way:
+
+1. A shipped class declares by ``@stores`` which parameters it only stores. The caller pickles each such argument apart
+   from the others, as a ``SealedValue``. Small values of builtin types are cheaper as they are, and stay open.
+2. The replica stores the ``SealedValue``. It opens the value for a comparison, for an upgrade of one of the value's
+   classes, and for user code (see ``for_reader``). A command opens it for good, because the code may change the value
+   in place. A read opens a copy, since it runs on one replica only.
+3. A ``SealedValue`` in a result is opened by the caller, with the caller's own classes.
+
+Three things stay outside of the bytes, as **parts**. A handle becomes its object on the replica, which so keeps that
+object alive. The code of a class is kept once for all values. The memory of an array is not copied into the bytes.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import pickle
+from collections.abc import Callable, Collection, Iterable, Mapping
+from types import CodeType
+from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from typing_extensions import override
+
+from concoord_ray.errors import UnreadableValue
+from concoord_ray.pickling.class_resolution import ClassTable, Resolve
+from concoord_ray.pickling.cloudpickle_private import REDUCERS, pickled_name
+from concoord_ray.pickling.code_versions import PYTHON, OtherPython, Version
+from concoord_ray.pickling.values import (
+    Makers,
+    Objects,
+    OwnTypes,
+    Placeholder,
+    Reference,
+    ValuePickler,
+    builtin_pickle,
+    encode,
+    why_unreadable,
+)
+from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
+from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed, payload_of
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.methods import stored_shapes
+from concoord_ray.runtime.safe_repr import identity
+
+V = TypeVar("V")
+
+#: A value of builtin types is sealed if its pickle has at least this size. A smaller one is quicker to unpickle than a
+#: ``SealedValue`` is.
+_SEALED_BYTES = 2 << 10
+#: A ``bytes`` object of at least this size becomes a part, which saves copying it.
+_PART_BYTES = 64 << 10
+
+
+@stored("SealedValue")
+class SealedValue(Closed):
+    """A pickled value with its parts. Once it is open, ``data`` is None, and the value is the only part."""
+
+    __slots__ = ("data", "parts")
+
+    def __init__(self, data: bytes | None, parts: tuple[Any, ...] = ()) -> None:
+        self.data = data
+        self.parts = parts
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return SealedValue, (self.data, self.parts)
+
+    def __repr__(self) -> str:
+        return repr(self.parts[0]) if self.data is None else "<a pickled value>"
+
+    @override
+    def reduce_to_send(self) -> tuple[Any, ...]:
+        return (_itself, self.parts) if self.data is None else (_arriving, (self.data, self.parts))
+
+    @override
+    def open(self, object_id: int = 0) -> Any:
+        """Return the value on a replica. It gets the classes of the called object's group, or else of ``object_id``."""
+        if self.data is None:
+            return self.parts[0]
+        context = executing()
+        if context is None:  # As in a user's ``__getstate__``.
+            return self.load(GroupTable({}).load)
+        return context.effects.unseal(context.object_id or object_id, self)
+
+    def load(self, load: Callable[[bytes, Resolve], Any], *, for_good: bool = False, copies: bool = True) -> Any:
+        """Unpickle the value with the function ``load``. With ``for_good``, keep the value in place of its bytes.
+
+        Without ``copies``, arrays in the value use the memory of the parts.
+        """
+
+        def resolve(index: int, _: None) -> Any:
+            part = self.parts[index]
+            if type(part) is _SealedClass:
+                return part.pickled
+            return bytearray(part) if copies and type(part) is bytearray else part
+
+        assert self.data is not None
+        value = load(self.data, resolve)
+        if for_good:
+            self.data, self.parts = None, (value,)
+        return value
+
+    def versions(self) -> list[Version]:
+        """Return the versions of the classes in the bytes, except for those that were sent by name."""
+        return [part.version for part in self.parts if type(part) is _SealedClass]
+
+
+class _SealedClass:
+    """A pickled class. All sealed values of a process that have this class share one instance."""
+
+    __slots__ = ("__weakref__", "_encoded", "_python", "version")
+
+    def __init__(self, version: Version, encoded: bytes, python: tuple[int, int]) -> None:
+        self.version = version
+        self._encoded = encoded
+        self._python = python
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _sealed_class, (tuple(self.version), self._encoded, self._python)
+
+    def pickled(self) -> bytes:
+        """Return the pickle, for a process that does not have the class. Raises OtherPython if it cannot run there."""
+        if self._python != PYTHON:
+            raise OtherPython(self.version.full_name or "a class", self._python, self.version.full_name)
+        return self._encoded
+
+
+_classes: WeakValueDictionary[tuple[Any, ...], _SealedClass] = WeakValueDictionary()
+
+
+@stored("sealed_class")
+def _sealed_class(version: tuple[Any, ...], encoded: bytes, python: tuple[int, int]) -> _SealedClass:
+    return _classes.setdefault((version, encoded, python), _SealedClass(Version(*version), encoded, python))
+
+
+@stored("sealed_bytecode")
+def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tuple[Any, ...]) -> CodeType:
+    if python != PYTHON:
+        raise OtherPython("a function", python)
+    return make(*args)
+
+
+# Sealing.
+
+#: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
+_Reductions = dict[int, tuple[type, Any]]
+
+
+class _SealingPickler(ValuePickler):
+    """Pickles one value, and collects its parts."""
+
+    def __init__(self, file: io.BytesIO, classes: _Reductions) -> None:
+        super().__init__(file)
+        self._classes = classes
+        self.parts: list[Any] = []
+        self._indexes: dict[int, int] = {}
+
+    @override
+    def persistent_id(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind in PLAIN_TYPES:
+            if kind is not bytes or len(obj) < _PART_BYTES:
+                return None
+        elif not (issubclass(kind, (Reference, pickle.PickleBuffer, _SealedClass)) or identity(obj) in self._objects):
+            return None
+        index = self._indexes.setdefault(identity(obj), len(self.parts))
+        if index == len(self.parts):
+            self.parts.append(obj)
+        return index, None
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        if type(obj) is CodeType:
+            return _bytecode, (PYTHON, *(REDUCERS[CodeType](obj) if reduced is NotImplemented else reduced))
+        return reduced
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        if not issubclass(type(obj), type):
+            return super()._reduce_code(obj)
+        if identity(obj) not in self._classes:
+            self._classes[identity(obj)] = obj, super()._reduce_code(obj)
+        return self._classes[identity(obj)][1]
+
+    @override
+    def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
+        return _sealed_class(tuple(version), encoded, PYTHON)
+
+
+def seal(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
+    """Return a value as a ``SealedValue``, or unchanged if it is cheaper so. Raises whatever pickling the value raises.
+
+    ``objects`` is as for ``encode``. The result shares the memory of arrays with the value, so encode it at once.
+    """
+    if type(value) in PLAIN_TYPES or issubclass(type(value), (Placeholder, Reference)):
+        return value
+    data = builtin_pickle(value)
+    if data is not None:
+        return value if len(data) < _SEALED_BYTES else SealedValue(data)
+    file = io.BytesIO()
+    pickler = _SealingPickler(file, {} if classes is None else classes)
+    pickler.objects = objects
+    pickler.dump(value)
+    return SealedValue(file.getvalue(), tuple(pickler.parts))
+
+
+def _seal_after_first(value: Any, classes: _Reductions) -> Any:
+    return (*value[:1], *(seal(field, classes) for field in value[1:])) if type(value) is tuple else value
+
+
+def _seal_pair(pair: Any, classes: _Reductions) -> Any:
+    return _seal_after_first(tuple(pair), classes) if type(pair) in (tuple, list) else pair
+
+
+def _seal_as(shape: Shape, argument: Any) -> Any:
+    """Seal the values in an argument. An argument that does not have this shape is left for the method to judge."""
+    classes: _Reductions = {}
+    if shape is Shape.WHOLE:
+        return seal(argument, classes)
+    if shape is Shape.AFTER_FIRST:
+        return _seal_after_first(argument, classes)
+    # An iterator is not read here, since the fingerprint for an idempotency key is still to be taken of it.
+    if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
+        return argument
+    if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
+        return {key: seal(value, classes) for key, value in dict(argument).items()}
+    seal_one = seal if shape is Shape.EACH else _seal_pair if shape is Shape.VALUES else _seal_after_first
+    return [seal_one(each, classes) for each in argument]
+
+
+def seal_arguments(
+    parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return a call's arguments, with those for the stored ``parameters`` sealed."""
+    for each in parameters:
+        at = each.position
+        if at is not None and at < len(args):
+            if type(args[at]) not in PLAIN_TYPES:
+                args = (*args[:at], _seal_as(each.shape, args[at]), *args[at + 1 :])
+        elif each.name in kwargs:
+            kwargs = {**kwargs, each.name: _seal_as(each.shape, kwargs[each.name])}
+    return args, kwargs
+
+
+def seal_values(
+    parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
+) -> list[Any]:
+    """Return the ``values`` for the ``Placeholder`` arguments of a call, sealed as ``seal_arguments`` would.
+
+    A value stays open if the call also passes it for another kind of parameter, such as a key.
+    """
+    shapes: dict[object, Shape] = {place: each.shape for each in parameters for place in (each.position, each.name)}
+    found: dict[int, Shape | None] = {}
+    for place, argument in (*enumerate(args), *kwargs.items()):
+        if type(argument) is Placeholder:
+            shape = shapes.get(place)
+            found[argument.position] = shape if found.get(argument.position, shape) is shape else None
+    return [value if (shape := found[at]) is None else _seal_as(shape, value) for at, value in enumerate(values)]
+
+
+# On a replica.
+
+
+class GroupTable(ClassTable):
+    """A ``ClassTable`` for pickles that may contain sealed values."""
+
+    #: The class whose method gets the values. Unless it declares that it stores values, they are opened on arrival. A
+    #: handle seals them for such a class if it is older than an upgrade.
+    receiver: type = object
+
+    @override
+    def makers(self) -> Makers:
+        arriving = SealedValue if stored_shapes(self.receiver) else lambda *fields: SealedValue(*fields).load(self.load)
+        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): SealedValue}
+
+
+def opened(value: V, object_id: int = 0) -> V:
+    """Return a stored value itself, whether or not it is sealed. ``object_id`` is as for ``SealedValue.open``."""
+    return cast("V", cast("SealedValue", value).open(object_id)) if type(value) is SealedValue else value
+
+
+def for_reader(container: object, value: V) -> V:
+    """Return a value of ``container`` as one of the container's methods must return it.
+
+    The value stays sealed only if it goes straight to a caller: the call is to this very container, and its class is
+    not a user's subclass. In every other case user code gets the result, and sees the value itself.
+    """
+    if type(value) is not SealedValue or (cast("SealedValue", value).data is not None and _answers_caller(container)):
+        return value
+    return opened(value)
+
+
+def _answers_caller(container: object) -> bool:
+    context = executing()
+    return bool(context and stored_shapes(type(container)) and context.effects.is_object(context.object_id, container))
+
+
+class _Payload:
+    """Pickles a sealed value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
+
+    def __init__(self, sealed: SealedValue) -> None:
+        self._sealed = sealed
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _payload, (self._sealed.data, self._sealed.parts)
+
+
+class _ResultPickler(ValuePickler):
+    """Pickles the value in each ``Delivery`` and the like apart from the rest, also if a replica has it open."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) in PAYLOAD_FIELDS:
+            value = payload_of(obj)
+            if type(value) is not SealedValue or value.data is None:
+                value = seal(opened(value), objects=lambda: self._objects)
+            if type(value) is SealedValue:
+                return (
+                    vars(copyreg)["__newobj__"],
+                    (type(obj),),
+                    {**vars(obj), PAYLOAD_FIELDS[type(obj)]: _Payload(value)},
+                )
+        return super().reducer_override(obj)
+
+
+def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
+    """Pickle the result of a method, like ``encode``."""
+    return encode(result, objects=objects, pickler_class=_ResultPickler)
+
+
+# In a caller.
+
+
+class _NotUnpickled(Closed):
+    """A value in a record that this process could not unpickle. A process that is given the record tries again."""
+
+    def __init__(self, sealed: SealedValue, why: str) -> None:
+        self._sealed = sealed
+        self._why = why
+
+    def __repr__(self) -> str:
+        return f"<unreadable: {self._why}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.reduce_to_send()
+
+    @override
+    def reduce_to_send(self) -> tuple[Any, ...]:
+        return _Payload(self._sealed).__reduce__()
+
+    @override
+    def open(self) -> Any:
+        raise UnreadableValue(f"This value cannot be unpickled in this process: {self._why}")
+
+
+class _Opener:
+    """Opens the sealed values of one result."""
+
+    def __init__(self) -> None:
+        #: The reason for each value outside of a record that could not be unpickled.
+        self.failures: list[str] = []
+        self._types = OwnTypes()
+
+    def makers(self) -> Mapping[tuple[str, str], Callable[..., Any]]:
+        return {pickled_name(_arriving): self._arriving, pickled_name(_payload): self.payload_of}
+
+    def load(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        return SealedValue(data, parts).load(self._types.load, copies=False)
+
+    def payload_of(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        try:
+            return self.load(data, parts)
+        except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
+            return _NotUnpickled(SealedValue(data, parts), why_unreadable(error))
+
+    def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        value = self.payload_of(data, parts)
+        if type(value) is not _NotUnpickled:
+            return value
+        self.failures.append(value._why)
+        return UnreadableValue(value._why)
+
+
+def decode_result(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
+    """Decode a result in the caller's process, like ``decode``. Raises UnreadableValue if that fails."""
+    opener, result = _Opener(), None
+    try:
+        result = OwnTypes(opener.makers).load(data, resolve)
+    except (Exception, SystemExit, GeneratorExit) as error:  # As above.
+        raise _unreadable_result(why_unreadable(error), None) from error
+    if opener.failures:
+        raise _unreadable_result(opener.failures[0], None if type(result) is UnreadableValue else result)
+    return result
+
+
+def _unreadable_result(why: str, rest: Any) -> UnreadableValue:
+    others = "" if rest is None else " The attribute 'result' of this error has the other values."
+    error = UnreadableValue(
+        f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: {why} Do "
+        f"not repeat the call for its result.{others}"
+    )
+    error.result = rest
+    return error
+
+
+# The functions that pickles name for a value on its way. A replica and ``decode_result`` replace the first two.
+
+
+@stored("arriving")
+def _arriving(data: bytes, parts: tuple[Any, ...]) -> Any:
+    return _Opener().load(data, parts)
+
+
+@stored("payload_of")
+def _payload(data: bytes, parts: tuple[Any, ...]) -> Any:
+    return _Opener().payload_of(data, parts)
+
+
+@stored("itself")
+def _itself(value: V) -> V:
+    return value

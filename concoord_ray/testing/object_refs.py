@@ -1,0 +1,216 @@
+"""The ObjectRefs of calls to a local ensemble, and a ``ray.get``, ``ray.wait`` and ``ray.cancel`` that accept them.
+
+Ray does not know these refs, so they cannot be passed to a Ray task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import os
+import weakref
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import Future
+from functools import partial
+from itertools import islice
+from typing import Any, NoReturn
+from unittest import mock
+
+import ray
+
+from concoord_ray.api.determinism import forget_bans
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.client import Client
+from concoord_ray.client.session import Failed
+from concoord_ray.errors import CallCancelled
+from concoord_ray.pickling.exceptions import as_cause, error_text
+from concoord_ray.protocol.commands import MethodFlag, Outcome
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.runtime.safe_repr import summary_of
+from concoord_ray.testing.clock import Clock
+from concoord_ray.testing.replica import InProcessReplica
+
+
+class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
+    """The ObjectRef of one call. As in a real ensemble, dropping it cancels a call that waits for a grant."""
+
+    def __init__(
+        self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
+    ) -> None:
+        """Create the ref before the call starts. ``finished`` is called when the call has ended."""
+        super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
+        client, self._replica = replica.client, replica
+        self.clock, self._call = clock, call
+        self._future: Future[Any] = Future()
+        self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the call.
+        call.on_end = partial(_ended, client, self._future, finished)
+        if call.flags & MethodFlag.TAKES:
+            weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("The ObjectRef of a call to a local ensemble cannot be pickled: ray.get it first.")
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        awaited, call = asyncio.wrap_future(self._kept_future()), self._call
+        self.clock.note_wait(lambda: call.ending is not None or awaited.done())
+        yield from awaited.__await__()
+        return self.copy_of_result()
+
+    def future(self) -> Future[Any]:
+        """Return a future of the call's result. From now on, the clock takes it that somebody waits for the call."""
+        call = self._call
+        self.clock.note_wait(lambda: call.ending is not None)
+        return self._kept_future()
+
+    def _kept_future(self) -> Future[Any]:
+        """Return the future, and keep this ref alive until the future is done, as Ray does."""
+        kept = [self]
+        self._future.add_done_callback(lambda _: kept.clear())
+        return self._future
+
+    def cancel(self) -> None:
+        """Cancel the call if it still waits."""
+        self._replica.client.on_loop(_cancel, self._replica.client, self._call)
+
+    def settled_future(self) -> Future[Any]:
+        """Let the client handle pending replies, then return the future. So it is done if the call was answered."""
+        if not self._future.done():
+            self._replica.settle()
+        self.wait_if_answered()
+        return self._future
+
+    def copy_of_result(self) -> Any:
+        """Decode the result of the call anew. Ray, too, gives each reader of a ref a copy of its own."""
+        return self._call.result()
+
+    def wait_if_answered(self) -> None:
+        """If the call has ended, wait for the thread that decodes its result."""
+        if self._call.ending is not None and not self._future.done():
+            concurrent.futures.wait([self._future])
+
+
+def _cancel(client: Client, call: PendingCall) -> None:
+    if call.ending is None:
+        client.tracker.cancel(call)
+
+
+def _ended(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
+    """Resolve ``future`` with the result of ``call``, and then call ``finished``.
+
+    Decoding the result runs user code, which must not block the client's loop. So the loop uses another thread for it.
+    """
+
+    def resolve() -> None:
+        try:
+            future.set_result(call.result())
+        except BaseException as error:  # Whatever the method raised goes to the ref's readers.
+            future.set_exception(_as_ray_raises(error, call))
+        finished()
+
+    if client.is_on_loop:
+        client.off_loop(resolve)
+    else:
+        resolve()
+
+
+def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
+    if isinstance(error, CallCancelled) and isinstance(call.ending, Failed):
+        return ray.exceptions.TaskCancelledError()
+    reply, text = call.ending, summary_of(error)
+    if isinstance(reply, Reply) and reply.outcome == Outcome.RAISED:
+        text = error_text(reply.payload)
+    cause = as_cause(error, (RuntimeError, (text,)))  # Ray only checks that it can be pickled.
+    of_task: Any = ray.exceptions.RayTaskError(getattr(call.command, "method", ""), text, cause)
+    raised: BaseException = of_task.as_instanceof_cause()
+    return raised
+
+
+@contextlib.contextmanager
+def known_to_ray() -> Iterator[None]:
+    """Let ``ray.get``, ``ray.wait`` and ``ray.cancel`` handle ``LocalRef``s within the block, without starting Ray."""
+    functions = {"get": partial(_get, ray.get), "wait": partial(_wait, ray.wait), "cancel": partial(_stop, ray.cancel)}
+    try:
+        with mock.patch.multiple(ray, **functions):  # type: ignore[call-overload]
+            forget_bans()
+            yield
+    finally:
+        forget_bans()
+
+
+def _are_rays(refs: Any) -> bool:
+    """Return whether ``object_refs`` is anything but a list of refs that is empty or has a ``LocalRef``."""
+    if not isinstance(refs, list) or not all(isinstance(ref, ray.ObjectRef) for ref in refs):
+        return True
+    return bool(refs) and not any(isinstance(ref, LocalRef) for ref in refs)
+
+
+def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_error: bool) -> list[Future[Any]]:
+    """Block until ``count`` refs have resolved, for at most ``timeout`` seconds of real time. Return all futures."""
+    futures = [ref.settled_future() if isinstance(ref, LocalRef) else ref.future() for ref in refs]
+    own, has_returned = [ref for ref in refs if isinstance(ref, LocalRef)], False
+
+    def is_over() -> bool:
+        for ref in own:
+            ref.wait_if_answered()
+        done = [future for future in futures if future.done()]
+        return has_returned or len(done) >= count or (ends_at_error and any(future.exception() for future in done))
+
+    if own and timeout == 0:
+        own[0].clock.note_answer(tuple(future.done() for future in futures))
+    elif own:
+        own[0].clock.note_wait(is_over)
+    try:
+        with contextlib.suppress(concurrent.futures.TimeoutError):
+            for future in islice(concurrent.futures.as_completed(futures, timeout), count):
+                if ends_at_error and future.exception() is not None:
+                    break
+    finally:
+        has_returned = True
+        own.clear()  # The clock must not keep a ref alive: dropping it cancels its call.
+    return futures
+
+
+def _value(ref: Any, future: Future[Any]) -> Any:
+    value = future.result()
+    return ref.copy_of_result() if isinstance(ref, LocalRef) else value
+
+
+def _get(of_ray: Callable[..., Any], object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
+    if isinstance(object_refs, LocalRef):
+        return _get(of_ray, [object_refs], timeout=timeout)[0]
+    if _are_rays(object_refs):
+        return of_ray(object_refs, timeout=timeout, **options)
+    futures = _wait_for(object_refs, len(object_refs), timeout, ends_at_error=True)
+    values = [_value(ref, future) for ref, future in zip(object_refs, futures, strict=True) if future.done()]
+    if len(values) < len(futures):
+        raise ray.exceptions.GetTimeoutError("Get timed out: some calls have not ended.")
+    return values
+
+
+def _wait(
+    of_ray: Callable[..., Any],
+    ray_waitables: Any,
+    *,
+    num_returns: int = 1,
+    timeout: float | None = None,
+    **options: Any,
+) -> Any:
+    if _are_rays(ray_waitables):
+        return of_ray(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
+    if len(set(ray_waitables)) < len(ray_waitables):
+        raise ValueError("ray.wait needs a list of different refs.")
+    if ray_waitables and not 0 < num_returns <= len(ray_waitables):
+        raise ValueError(f"num_returns={num_returns}: give a number from 1 to {len(ray_waitables)}")
+    futures = _wait_for(ray_waitables, num_returns, timeout, ends_at_error=False)
+    ready = dict.fromkeys(
+        [ref for ref, future in zip(ray_waitables, futures, strict=True) if future.done()][:num_returns]
+    )
+    return list(ready), [ref for ref in ray_waitables if ref not in ready]
+
+
+def _stop(of_ray: Callable[..., Any], ray_waitable: Any, **options: Any) -> None:
+    if isinstance(ray_waitable, LocalRef):
+        ray_waitable.cancel()
+    else:
+        of_ray(ray_waitable, **options)

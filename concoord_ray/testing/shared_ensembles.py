@@ -1,0 +1,108 @@
+"""Real ensembles that the tests of one pytest process share."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+import ray
+
+from concoord_ray.api import ensemble, import_time_handles
+from concoord_ray.caller.ensemble_connection import attachment_to, detach
+from concoord_ray.client.pagination import list_all
+from concoord_ray.cluster import gcs, settings
+from concoord_ray.config import Config
+from concoord_ray.errors import NoSuchObject
+from concoord_ray.protocol.commands import Delete, ListObjects
+
+_DEFAULT = settings.variable_of("ensemble")
+
+
+class SharedEnsembles:
+    """The ensembles that the tests of one pytest process share. There is one ensemble per size, with a unique name.
+
+    They run on the user's Ray cluster if Ray is initialized; otherwise this class starts a local Ray. A user's fixture
+    may start or stop Ray at any time, so ``ray.init`` and ``ray.shutdown`` are wrapped until ``close``.
+    """
+
+    def __init__(self) -> None:
+        self._prefix = f"pytest-{secrets.token_hex(6)}"
+        self._started: set[str] = set()
+        self._owns_ray = False
+        #: The size of the ensemble that a test uses now, 0 between tests.
+        self._size = 0
+        self._lent: ensemble.Ensemble | None = None
+        #: While open, module-level handles point to objects in the test's ensemble. Closing it restores the handles.
+        self._module_objects = contextlib.ExitStack()
+        self._init_ray, self._stop_ray = ray.init, ray.shutdown
+        self._patch = pytest.MonkeyPatch()
+        self._patch.setattr(ray, "init", self._on_init)
+        self._patch.setattr(ray, "shutdown", self._on_shutdown)
+
+    def close(self) -> None:
+        """Restore ``ray.init`` and ``ray.shutdown``, stop the ensembles, and stop Ray if this class started it."""
+        self._patch.undo()
+        self._stop_ensembles()
+        if self._owns_ray:
+            self._stop_ray()
+
+    @contextlib.contextmanager
+    def lend(self, size: int) -> Iterator[ensemble.Ensemble]:
+        """Yield an empty ensemble with ``size`` acceptors and ``size`` replicas.
+
+        Within the block it is the default ensemble of this process and of its Ray job.
+        """
+        with pytest.MonkeyPatch.context() as patch:
+            # Settings in the environment are meant for the user's real ensembles, not for those of tests.
+            for setting in set(Config.__struct_fields__) - {"log_level"}:
+                patch.delenv(settings.variable_of(setting), raising=False)
+            if not ray.is_initialized():
+                self._init_ray(address="local", include_dashboard=False)
+                self._owns_ray = True
+            patch.setenv(_DEFAULT, f"{self._prefix}-{size}")
+            self._size = size
+            try:
+                self._lent = self._start_empty()
+                yield self._lent
+            finally:
+                self._size = 0
+                self._module_objects.close()
+                if ray.is_initialized():
+                    gcs.set_job_default(ray.get_runtime_context().get_job_id(), "")
+
+    def _start_empty(self) -> ensemble.Ensemble:
+        name = f"{self._prefix}-{self._size}"
+        self._started.add(name)
+        detach(name)  # The last test's session ends, with its calls.
+        started = ensemble.init(name, acceptors=self._size, replicas=self._size)
+        client = attachment_to(name).client
+        for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
+            with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
+                client.call(Delete(object_id))
+        gcs.set_job_default(ray.get_runtime_context().get_job_id(), name)
+        self._module_objects.enter_context(import_time_handles.created_again(in_every_ensemble=False))
+        return started
+
+    def _stop_ensembles(self) -> None:
+        while self._started:
+            ensemble.shutdown(self._started.pop())
+
+    def _on_init(self, *args: Any, **kwargs: Any) -> Any:
+        if self._owns_ray and not (self._size and kwargs.get("ignore_reinit_error")):
+            self._on_shutdown()
+        with pytest.MonkeyPatch.context() as patch:
+            if self._size:  # Ray's workers would keep the variable after the test.
+                patch.delenv(_DEFAULT, raising=False)
+            context = self._init_ray(*args, **kwargs)
+        if self._size and not self._started:
+            vars(self._lent).update(vars(self._start_empty()))  # The test's fixture now stands for the new ensemble.
+        return context
+
+    def _on_shutdown(self, *args: Any, **kwargs: Any) -> None:
+        self._stop_ensembles()
+        self._owns_ray = False
+        self._stop_ray(*args, **kwargs)
