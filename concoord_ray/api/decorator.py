@@ -39,7 +39,7 @@ from concoord_ray.api.actor_compatibility import check_methods, check_options
 from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
-from concoord_ray.caller.ensemble_connection import Attachment, attachment_to, find_attachment, stand_in
+from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
 from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
@@ -164,10 +164,10 @@ class ReplicatedClass(Generic[P, H_co]):
 
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
         ensembles = ensembles_in(self.chosen.get("ensemble"))
-        attachment = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
+        connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
         given = resolved(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given), is_family)
-        handle = self._spread(creation, texts) if attachment is None else self._create_in(attachment, creation, texts)
+        handle = self._spread(creation, texts) if connection is None else self._create_in(connection, creation, texts)
         if (module := import_time_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
             import_time_handles.remember(
@@ -175,11 +175,11 @@ class ReplicatedClass(Generic[P, H_co]):
             )
         return handle
 
-    def _create_in(self, attachment: Attachment, creation: Create, texts: dict[str, str]) -> H_co:
-        _warn_of_libraries(attachment, self._cls)
-        with _advising_take_over(attachment):
-            info: ObjectInfo = attachment.client.call(creation)
-        return self._handle(attachment, creation, info, texts)
+    def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> H_co:
+        _warn_of_libraries(connection, self._cls)
+        with _advising_take_over(connection):
+            info: ObjectInfo = connection.client.call(creation)
+        return self._handle(connection, creation, info, texts)
 
     def _spread(self, creation: Create, texts: dict[str, str]) -> H_co:
         """Find a family that spreads over several ensembles by asking one of them, or else create it in all.
@@ -187,34 +187,36 @@ class ReplicatedClass(Generic[P, H_co]):
         Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
         ensemble that is in both, and before it can call a key.
         """
-        if not ray.is_initialized() and find_attachment(creation.ensembles[0]) is None:
+        if not ray.is_initialized() and find_connection(creation.ensembles[0]) is None:
             ray.init()  # The cluster that this connects to may have the family.
         if (found := find_complete(creation.name or "", creation.ensembles)) is not None:
-            return self._create_in(attachment_to(found), creation, texts)
-        parts: Any = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]
-        parts[0].concoord_update(linked(parts[0].concoord_info()))
-        return cast("H_co", parts[0])
+            return self._create_in(connection_to(found), creation, texts)
+        shards: Any = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]
+        shards[0].concoord_update(linked(shards[0].concoord_info()))
+        return cast("H_co", shards[0])
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
-        attachment = attachment_to(ensembles_in(self.chosen.get("ensemble"))[0])
+        connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
         given = await resolved_async(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given))
-        if _compared.get(self._cls) != attachment.plan.run_id:
-            await asyncio.to_thread(_warn_of_libraries, attachment, self._cls)
-        with _advising_take_over(attachment):
-            info: ObjectInfo = await attachment.client.call_async(creation)
-        return self._handle(attachment, creation, info, texts)
+        if _compared.get(self._cls) != connection.plan.run_id:
+            await asyncio.to_thread(_warn_of_libraries, connection, self._cls)
+        with _advising_take_over(connection):
+            info: ObjectInfo = await connection.client.call_async(creation)
+        return self._handle(connection, creation, info, texts)
 
-    def _handle(self, attachment: Attachment, creation: Create, info: ObjectInfo, texts: dict[str, str]) -> H_co:
+    def _handle(
+        self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
+    ) -> H_co:
         _warn_of_edit(self._cls, creation, info)
         _warn_of_other_arguments(info, texts)
         counted_ref = None
         if info.name is None and self.chosen.get("lifetime") == "detached":
-            attachment.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
+            connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
         elif info.name is None:
-            counted_ref = CountedReference.of_creator(info.object_id, attachment.client)
-        return cast("H_co", Handle(attachment.plan.name, attachment.plan.ensemble, info, counted_ref))
+            counted_ref = CountedReference.of_creator(info.object_id, connection.client)
+        return cast("H_co", Handle(connection.plan.name, connection.plan.ensemble, info, counted_ref))
 
     def _texts(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
         """Return the texts of what the caller asks for. Only an object with a name can be found to differ."""
@@ -261,12 +263,12 @@ def _info_of(value: Any) -> ObjectInfo | None:
 
 
 @contextmanager
-def _advising_take_over(attachment: Attachment) -> Iterator[None]:
+def _advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
     """Say what to do if the block's class needs a library that the members of another cluster lack."""
     try:
         yield
     except ImportError as error:
-        run = gcs.find_current(attachment.plan) if stand_in() is None and not is_forked() else None
+        run = gcs.find_current(connection.plan) if stand_in() is None and not is_forked() else None
         if run is not None and run.is_guest:
             error.msg = (
                 f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "
@@ -455,8 +457,8 @@ class LibraryMismatch(UserWarning):
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
-def _warn_of_libraries(attachment: Attachment, cls: type) -> None:
-    plan = attachment.plan
+def _warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
+    plan = connection.plan
     has_ray = not is_forked() and stand_in() is None
     if _compared.get(cls) != plan.run_id and has_ray and (found := differing_libraries(plan, cls)):
         text = (
@@ -591,22 +593,22 @@ def upgrade(
         pin(migrate.__module__ or "")
         _check(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
     handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
-    if handle.concoord_info().subscript:
+    if handle.concoord_info().key_text:
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     command = Upgrade(handle.concoord_info().object_id, cls.__name__, encoded, methods, about, pickled, others, force)
     if isinstance(handle, SpreadHandle):
-        _upgrade_parts(handle, command)
+        _upgrade_shards(handle, command)
     else:
         _upgrade_one(handle, command)
     return handle
 
 
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
-    with _advising_take_over(handle.concoord_attachment()):
+    with _advising_take_over(handle.concoord_connection()):
         info = _send_upgrade(handle, msgspec.structs.replace(command, object_id=handle.concoord_info().object_id))
-    confirm_upgrade(handle.concoord_attachment().client, info)
+    confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
     if info.about.class_id != command.about.class_id:
         text = (
@@ -616,14 +618,14 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
         _warn(text, EditedClassWarning)
 
 
-def _upgrade_parts(family: SpreadHandle, command: Upgrade) -> None:
-    """Upgrade all parts. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
+def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
+    """Upgrade all shards. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
     last = max(family.concoord_info().ensembles) if command.force else ""
     if last:
-        info = (part := family.concoord_parts()[last]).concoord_look_up()
-        text = f"{lineage_of(part.concoord_reference()[0])} {info.object_id} {info.version}"
+        info = (shard := family.concoord_shards()[last]).concoord_look_up()
+        text = f"{lineage_of(shard.concoord_reference()[0])} {info.object_id} {info.version}"
         command = msgspec.structs.replace(command, upgrade_id=text.encode())
-    family.concoord_in_each("upgrade", lambda part: _upgrade_one(part, command), last)
+    family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
     family.concoord_update(family.concoord_look_up())
 
 
@@ -642,7 +644,7 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
     Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
     different version of Python, the upgrade is sent again with that class too.
     """
-    client, package = handle.concoord_attachment().client, package_of(command.about.module)
+    client, package = handle.concoord_connection().client, package_of(command.about.module)
     stored = client.call(Lookup("", command.object_id, stored_classes=True), readonly=True)
     spares = _own_versions(place for place in stored if package_of(place) == package)
     while True:
@@ -675,17 +677,17 @@ def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
         )
 
 
-def attach_or_init(ensemble: str) -> Attachment:
-    """Return this process's ``Attachment`` (its client and the ensemble's description) for the named ensemble.
+def attach_or_init(ensemble: str) -> EnsembleConnection:
+    """Return this process's ``EnsembleConnection`` (its client and the ensemble's description) for the named ensemble.
 
     If there is no such ensemble, start it with the settings in the ``CONCOORD_*`` environment variables.
     """
-    found = find_attachment(ensemble)
+    found = find_connection(ensemble)
     if found is None and not ray.is_initialized():
         ray.init()  # The cluster that this connects to may have the ensemble.
-        found = find_attachment(ensemble)
+        found = find_connection(ensemble)
     if found is None:
         check_implicit_start(ensemble)
         init(ensemble)
-        found = attachment_to(ensemble)
+        found = connection_to(ensemble)
     return found

@@ -28,7 +28,7 @@ from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
 from concoord_ray.archive.ownership import DesiredState
-from concoord_ray.caller.ensemble_connection import ask, ask_any, attachment_to, check_has_members, detach, stand_in
+from concoord_ray.caller.ensemble_connection import ask, ask_any, check_has_members, connection_to, detach, stand_in
 from concoord_ray.client.pagination import all_uses, list_all
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.cluster import actors, environment, gcs
@@ -49,7 +49,7 @@ from concoord_ray.protocol.commands import (
     DescribeObject,
     DiscardCalls,
     EndSession,
-    LinkParts,
+    LinkShards,
     ListObjects,
     ListUses,
     ListWaits,
@@ -273,7 +273,7 @@ def start_or_attach(
             for note in notes_on_ray():
                 _warn_once(note)
             if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
-                retry_missing_code(attachment_to(name).client)
+                retry_missing_code(connection_to(name).client)
             return Ensemble(plan)
 
 
@@ -319,7 +319,7 @@ def _start(
 
 def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
-    client, logged = attachment_to(plan.name, plan.ensemble, plan.clients_id).client, ""
+    client, logged = connection_to(plan.name, plan.ensemble, plan.clients_id).client, ""
     faults: dict[actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
@@ -426,7 +426,7 @@ def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
     OutcomeUnknown if it is stopped meanwhile.
     """
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
-        await_archive(attachment_to(or_default(name)).client, timeout_s)
+        await_archive(connection_to(or_default(name)).client, timeout_s)
 
 
 def status(name: str | None = None) -> EnsembleStatus:
@@ -435,7 +435,7 @@ def status(name: str | None = None) -> EnsembleStatus:
     name = or_default(name)
     plan = _find_plan(name)
     if plan is None:
-        attachment_to(name)  # Raises an error that says why there is none.
+        connection_to(name)  # Raises an error that says why there is none.
         raise ConfigurationError(f"There is no ensemble called {name!r}.")
     return gather_status(plan)
 
@@ -460,10 +460,10 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
         raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
     of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
     name = full_name(name, namespace or of_class.get("namespace"))
-    attachment, info = ask_any(ensembles_in(ensemble or of_class.get("ensemble")), Lookup(name))
+    connection, info = ask_any(ensembles_in(ensemble or of_class.get("ensemble")), Lookup(name))
     if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
         raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
-    return Handle(attachment.plan.name, attachment.plan.ensemble, info if info.parts else linked(info))
+    return Handle(connection.plan.name, connection.plan.ensemble, info if info.shards else linked(info))
 
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
@@ -541,7 +541,7 @@ def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.Abstract
     """
     if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
         raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
-    return attachment_to(or_default(ensemble)).client.lease(seconds)
+    return connection_to(or_default(ensemble)).client.lease(seconds)
 
 
 def _positive(number: Any) -> int:
@@ -552,8 +552,8 @@ def _positive(number: Any) -> int:
 
 def _present_id(handle: Handle[Any]) -> int | None:
     """Return the id of a handle's object. For a key, ask the ensemble, and return None if the key has no object now."""
-    info, client = handle.concoord_info(), handle.concoord_attachment().client
-    if not info.subscript:
+    info, client = handle.concoord_info(), handle.concoord_connection().client
+    if not info.key_text:
         return info.object_id
     handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
     with contextlib.suppress(NoSuchObject):
@@ -581,25 +581,25 @@ def delete(
     """
     handle = handle_of(target, ensemble, namespace)
     if handle.concoord_info().is_family and handle.concoord_ensemble_name() in handle.concoord_info().ensembles:
-        _delete_parts(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=bool(force))
+        _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=bool(force))
         return
     if (object_id := _present_id(handle)) is None:
         return
     try:
-        handle.concoord_attachment().client.call(Delete(object_id, bool(force)))
+        handle.concoord_connection().client.call(Delete(object_id, bool(force)))
     except NoSuchObject:
-        if not handle.concoord_info().subscript:  # Otherwise the key's object has gone meanwhile.
+        if not handle.concoord_info().key_text:  # Otherwise the key's object has gone meanwhile.
             raise
 
 
-def _delete_parts(family: ObjectInfo, own: str, *, force: bool) -> None:
-    """Close all parts of a family, and only then free its name. The part in ``own`` goes last, for a repeat to find."""
+def _delete_shards(family: ObjectInfo, own: str, *, force: bool) -> None:
+    """Close all shards of a family, and only then free its name. That in ``own`` goes last, for a repeat to find."""
 
     def send(name: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
-            attachment, info = ask(name, Lookup(family.name or ""))
+            connection, info = ask(name, Lookup(family.name or ""))
             if info.ensembles == family.ensembles and (is_trial or keeps_name or info.is_closed):
-                attachment.client.call(Delete(info.object_id, force, is_trial, keeps_name))
+                connection.client.call(Delete(info.object_id, force, is_trial, keeps_name))
 
     what = f"delete() of {family.name!r}"
     in_each(f"{what} has changed nothing: its check", family.ensembles, functools.partial(send, is_trial=True))
@@ -624,7 +624,7 @@ def resume(
     if isinstance(handle, SpreadHandle):
         handle.concoord_in_each("resume", functools.partial(resume, discard_calls=discard_calls))
         return handle
-    client, object_id = handle.concoord_attachment().client, _present_id(handle)
+    client, object_id = handle.concoord_connection().client, _present_id(handle)
     if object_id is None:
         return handle
     if discard_calls and (count := client.call(DiscardCalls(object_id))):
@@ -653,25 +653,25 @@ def ensembles_in(option: Any) -> tuple[str, ...]:
 
 
 def find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
-    """Return an ensemble that knows all parts of a family, or refuses this list. None if parts may be missing."""
+    """Return an ensemble that knows all shards of a family, or refuses this list. None if shards may be missing."""
     try:
-        attachment, info = ask_any(ensembles, Lookup(name))
+        connection, info = ask_any(ensembles, Lookup(name))
     except (ConfigurationError, NoSuchObject):
         return None
-    plans = zip(() if is_forked() else map(_find_plan, info.ensembles), info.parts, strict=False)
-    is_complete = info.parts and all(plan is None or are_related(plan.ensemble, part[0]) for plan, part in plans)
-    return attachment.plan.name if is_complete or info.ensembles != ensembles else None
+    plans = zip(() if is_forked() else map(_find_plan, info.ensembles), info.shards, strict=False)
+    is_complete = info.shards and all(plan is None or are_related(plan.ensemble, shard[0]) for plan, shard in plans)
+    return connection.plan.name if is_complete or info.ensembles != ensembles else None
 
 
 def linked(family: ObjectInfo) -> ObjectInfo:
-    """Tell each part of a family where all are, and return it with these ``parts``; unchanged if one is missing."""
+    """Tell each shard of a family where all are, and return it with these ``shards``; unchanged if one is missing."""
     with contextlib.suppress(ConfigurationError, NoSuchObject):
         found = {name: ask(name, Lookup(family.name or "")) for name in family.ensembles}
         if all(info.ensembles == family.ensembles for _, info in found.values()):
-            parts = tuple((attachment.plan.ensemble, info.object_id) for attachment, info in found.values())
-            for _, (attachment, info) in sorted(found.items()):
-                attachment.client.call(LinkParts(info.object_id, parts))
-            return replace(family, parts=parts)
+            shards = tuple((connection.plan.ensemble, info.object_id) for connection, info in found.values())
+            for _, (connection, info) in sorted(found.items()):
+                connection.client.call(LinkShards(info.object_id, shards))
+            return replace(family, shards=shards)
     return family
 
 

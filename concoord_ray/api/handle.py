@@ -21,10 +21,10 @@ from typing_extensions import override
 
 from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.caller.ensemble_connection import (
-    Attachment,
-    attachment_to,
-    attachments,
-    find_attachment,
+    EnsembleConnection,
+    connection_to,
+    connections,
+    find_connection,
     handled,
     stand_in,
 )
@@ -42,11 +42,11 @@ from concoord_ray.client.sharded_families import in_each
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling.code_versions import pin
-from concoord_ray.pickling.opaque_values import seal_values
+from concoord_ray.pickling.opaque_values import make_values_opaque
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, subscript_of
+from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
@@ -110,7 +110,7 @@ class Method(Generic[P, R]):
         self._handle = handle
         info = handle.concoord_info()
         self._object_id = info.family or info.object_id
-        self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.subscript),) if info.subscript else ()
+        self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.key_text),) if info.key_text else ()
         self._name = name
         self._flags = flags
         self._stored = info.about.stores.get(name, ())
@@ -191,7 +191,7 @@ class Method(Generic[P, R]):
         """Make the call, and wait for the result."""
         if args or kwargs:
             args, kwargs = resolved(args, kwargs)  # type: ignore[assignment]
-        client = self._handle.concoord_attachment().client
+        client = self._handle.concoord_connection().client
         command = self._command(client, args, kwargs)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         result: R = client.call(
@@ -210,13 +210,13 @@ class Method(Generic[P, R]):
         """Return the name of a new call's caller. What that caller starts after an acquire belongs to its grant."""
         owner = self._owner or current_owner()
         if self._flags & TAKES:
-            before_acquire(self._handle.concoord_attachment().client, self._handle.concoord_info(), owner)
+            before_acquire(self._handle.concoord_connection().client, self._handle.concoord_info(), owner)
         return owner
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
         if args or kwargs:
             args, kwargs = await resolved_async(args, kwargs)
-        client = self._handle.concoord_attachment().client
+        client = self._handle.concoord_connection().client
         window = client.windows[self._flags & PARKS]
         if window.is_full and not self._flags & GIVES_BACK:
             await window.turn()
@@ -257,22 +257,22 @@ class Method(Generic[P, R]):
         values = list(dict.fromkeys(_refs(args, kwargs)))
         if values:
             args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(values)}, args, kwargs)
-        attachment = self._handle.concoord_attachment()
+        connection = self._handle.concoord_connection()
         used: list[Any] = []
-        command = self._command(attachment.client, args, kwargs, used)
+        command = self._command(connection.client, args, kwargs, used)
         used.append(self._handle)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False)
         if values:
-            return start_for_ref(attachment, call, values, used, functools.partial(self._with_values, args, kwargs))
-        return start_for_ref(attachment, call, values, used)
+            return start_for_ref(connection, call, values, used, functools.partial(self._with_values, args, kwargs))
+        return start_for_ref(connection, call, values, used)
 
     def _with_values(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
     ) -> tuple[list[Any], CallKey | None]:
         """Return what to send for the ``values`` of a call's ``Placeholder`` arguments, and the call's key."""
         key = None if self._key is None else self._key_of_values(args, kwargs, values)
-        return seal_values(self._stored, args, kwargs, values), key
+        return make_values_opaque(self._stored, args, kwargs, values), key
 
     def _key_of_values(self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]) -> CallKey:
         """Return the ``CallKey`` of a call, with each ``Placeholder`` argument replaced by its item of ``values``.
@@ -325,7 +325,7 @@ class _GivingBack(Method[P, R]):
         call: PendingCall | None = None
         try:
             positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
-            client = self._handle.concoord_attachment().client
+            client = self._handle.concoord_connection().client
             call = PendingCall(self._command(client, positional, keywords), False, self._flags, self._timeout_s)
             client.run(call)
             result: R = call.result()
@@ -338,7 +338,7 @@ class _GivingBack(Method[P, R]):
     def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
         with contextlib.suppress(Exception):  # If the caller failed with a real error, it may recur here.
-            client = self._handle.concoord_attachment().client
+            client = self._handle.concoord_connection().client
             if call is None and not _refs(args, kwargs):
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
             if call is not None:
@@ -407,7 +407,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        counted_ref = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_attachment)
+        counted_ref = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_connection)
         return Handle, (self._ensemble_name, self._ensemble, self._info, counted_ref)
 
     def __copy__(self) -> Handle[T]:
@@ -422,7 +422,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
         if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
             try:
                 now = self.concoord_look_up()
-                self.concoord_update(_for_key(now, self._info.subscript) if self._info.subscript else now)
+                self.concoord_update(_for_key(now, self._info.key_text) if self._info.key_text else now)
             except (ConfigurationError, NoSuchObject) as error:
                 raise no_method(self._info, name) from error
         flags = self._info.methods.get(name)
@@ -460,7 +460,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
     @override
     def concoord_reference(self) -> tuple[str, int | FamilyKey]:
         info = self._info
-        return self._ensemble, (info.family, info.subscript) if info.subscript else info.object_id
+        return self._ensemble, (info.family, info.key_text) if info.key_text else info.object_id
 
     @override
     def concoord_ensemble_name(self) -> str:
@@ -474,14 +474,14 @@ class Handle(ObjectManager, Reference, Generic[T]):
     def concoord_look_up(self) -> ObjectInfo:
         """Return the present ``ObjectInfo`` of this handle's object, or of its family. Raises NoSuchObject."""
         lookup = Lookup("", self._info.family or self._info.object_id)
-        return cast("ObjectInfo", self.concoord_attachment().client.call(lookup, readonly=True))
+        return cast("ObjectInfo", self.concoord_connection().client.call(lookup, readonly=True))
 
     def concoord_update(self, info: ObjectInfo) -> None:
         """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object.
 
         After a recovery any version counts, since the recovery may have undone an upgrade.
         """
-        ensemble = self.concoord_attachment().plan.ensemble
+        ensemble = self.concoord_connection().plan.ensemble
         if info != self._info and (info.version >= self._info.version or ensemble != self._ensemble):
             self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._counted_ref))
 
@@ -495,7 +495,7 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
     @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:
-        client, owner = self.concoord_attachment().client, current_owner()
+        client, owner = self.concoord_connection().client, current_owner()
 
         def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
             return Method(self, method, 0)._command(client, args, kwargs, owner=owner)
@@ -509,13 +509,13 @@ class Handle(ObjectManager, Reference, Generic[T]):
         sent = self._info.about.help.get(method)  # Shipped classes send no help: every process can import them.
         return sent or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
 
-    def concoord_attachment(self) -> Attachment:
-        """Return this process's ``Attachment`` (its client and the ensemble's description) for the object's ensemble.
+    def concoord_connection(self) -> EnsembleConnection:
+        """Return this process's connection to the object's ensemble.
 
         That may be an ensemble that was recovered from it. Raises NoSuchObject if an unrelated one has the name.
         """
-        attachment = attachment_to(self._ensemble_name, self._ensemble)
-        if attachment.plan.ensemble != self._ensemble and not are_related(attachment.plan.ensemble, self._ensemble):
+        connection = connection_to(self._ensemble_name, self._ensemble)
+        if connection.plan.ensemble != self._ensemble and not are_related(connection.plan.ensemble, self._ensemble):
             if stand_in() is not None:
                 raise NoSuchObject(
                     f"{self!r} was not created in this test, which has its own local ensemble, or was created before a "
@@ -527,8 +527,8 @@ class Handle(ObjectManager, Reference, Generic[T]):
                 f"another. Get the object again with concoord.get(...)."
             )
         if self._counted_ref is not None:
-            self._counted_ref.hold(attachment.client)
-        return attachment
+            self._counted_ref.hold(connection.client)
+        return connection
 
 
 class _FamilyHandle(Handle[Any]):
@@ -542,10 +542,10 @@ class _FamilyHandle(Handle[Any]):
 
     def __getitem__(self, key: str | int) -> Handle[Any]:
         """Return the handle for a key, without a call."""
-        return Handle(self._ensemble_name, self._ensemble, _for_key(self._info, subscript_of(key)))
+        return Handle(self._ensemble_name, self._ensemble, _for_key(self._info, text_of_key(key)))
 
     def __contains__(self, key: str | int) -> bool:
-        return self.contains(key_of(subscript_of(key)))
+        return self.contains(key_of(text_of_key(key)))
 
     @property
     def contains(self) -> Method[[str | int], bool]:
@@ -559,11 +559,11 @@ class _FamilyHandle(Handle[Any]):
 
     def keys(self) -> KeyIterator:
         """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
-        parts = self.concoord_parts()
-        ids = {name: part._info.object_id for name, part in parts.items()}
-        return KeyIterator(f"keys() of {self.name!r}", ids, lambda name: parts[name].concoord_attachment().client)
+        shards = self.concoord_shards()
+        ids = {name: shard._info.object_id for name, shard in shards.items()}
+        return KeyIterator(f"keys() of {self.name!r}", ids, lambda name: shards[name].concoord_connection().client)
 
-    def concoord_parts(self) -> dict[str, _FamilyHandle]:
+    def concoord_shards(self) -> dict[str, _FamilyHandle]:
         """Return the family in each ensemble, by the ensemble's name."""
         return {self._ensemble_name: self}
 
@@ -583,16 +583,16 @@ class _FamilyHandle(Handle[Any]):
 
 
 class SpreadHandle(_FamilyHandle):
-    """The handle of a family in several ensembles. It is that of one part, which knows the others."""
+    """The handle of a family in several ensembles. It is that of one shard, which knows the others."""
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, SpreadHandle) and (other.name, other._info.parts) == (self.name, self._info.parts)
+        return isinstance(other, SpreadHandle) and (other.name, other._info.shards) == (self.name, self._info.shards)
 
     def __hash__(self) -> int:
         return hash(self.name)
 
     def __getitem__(self, key: str | int) -> Handle[Any]:
-        return self._part_with(key)[key]
+        return self._shard_with(key)[key]
 
     @property
     @override
@@ -604,28 +604,28 @@ class SpreadHandle(_FamilyHandle):
     def configure(self) -> Any:
         return _SpreadConfigure(self, {})
 
-    def _part_with(self, key: str | int) -> _FamilyHandle:
-        return self._part(home_of(subscript_of(key), self._info.ensembles))
+    def _shard_with(self, key: str | int) -> _FamilyHandle:
+        return self._shard(home_of(text_of_key(key), self._info.ensembles))
 
-    def _part(self, name: str) -> _FamilyHandle:
-        """Return the handle of one part, as if that were a whole family."""
-        if not self._info.parts or self._ensemble_name not in self._info.ensembles:
+    def _shard(self, name: str) -> _FamilyHandle:
+        """Return the handle of one shard, as if that were a whole family."""
+        if not self._info.shards or self._ensemble_name not in self._info.ensembles:
             raise ConfigurationError(
                 f"{self!r} is not complete, or is a copy. Create it with keyed(), restore it in each of these "
                 f"ensembles, or remove it with concoord.delete({self.name!r}, ensemble={self._ensemble_name!r})."
             )
-        ensemble, family_id = self._info.parts[self._info.ensembles.index(name)]
-        info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), parts=())
+        ensemble, family_id = self._info.shards[self._info.ensembles.index(name)]
+        info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), shards=())
         return _FamilyHandle(name, ensemble, info)
 
     @override
-    def concoord_parts(self) -> dict[str, _FamilyHandle]:
-        return {name: self._part(name) for name in self._info.ensembles}
+    def concoord_shards(self) -> dict[str, _FamilyHandle]:
+        return {name: self._shard(name) for name in self._info.ensembles}
 
     def concoord_in_each(self, what: str, do: Callable[[_FamilyHandle], object], last: str = "") -> None:
-        """Call ``do`` for each part, as ``client.sharded_families.in_each`` does."""
-        parts = self.concoord_parts()
-        in_each(f"{what}() of {self.name!r}", parts, lambda name: do(parts[name]), last)
+        """Call ``do`` for each shard, as ``client.sharded_families.in_each`` does."""
+        shards = self.concoord_shards()
+        in_each(f"{what}() of {self.name!r}", shards, lambda name: do(shards[name]), last)
 
 
 class _SpreadMethod(NamedTuple):
@@ -649,7 +649,7 @@ class _SpreadContains(_SpreadMethod):
         return self._method(key).remote(key)
 
     def _method(self, key: Any) -> Method[[Any], bool]:
-        return self.family._part_with(*resolved((key,), {})[0]).contains.options(**self.chosen)
+        return self.family._shard_with(*resolved((key,), {})[0]).contains.options(**self.chosen)
 
 
 class _SpreadConfigure(_SpreadMethod):
@@ -675,12 +675,12 @@ class _SpreadConfigure(_SpreadMethod):
         sent_arguments(0, (), *resolved(args, kwargs), used)
         for name in self.family.concoord_info().ensembles:
             check_ensemble(used, name)
-        self.family.concoord_in_each("configure", lambda part: call(part.configure.options(**self.chosen)))
+        self.family.concoord_in_each("configure", lambda shard: call(shard.configure.options(**self.chosen)))
 
 
-def _for_key(family: ObjectInfo, subscript: str) -> ObjectInfo:
+def _for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
     """Describe the object for a key. Its handle never uses an id: the key may get another object at any time."""
-    return replace(family, name=keyed_name(family.name, subscript), subscript=subscript)
+    return replace(family, name=keyed_name(family.name, key_text), key_text=key_text)
 
 
 #: The names of known ensembles by id.
@@ -694,14 +694,14 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     object alive until the log has recorded that this process has a handle of the object.
     """
     if ensemble not in _names:
-        _names.update((each.plan.ensemble, each.plan.name) for each in attachments())
+        _names.update((each.plan.ensemble, each.plan.name) for each in connections())
     if ensemble not in _names and ray.is_initialized():
         _names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
     name = _names.get(ensemble) or _name_of_lineage(ensemble)
     if info.name is not None:
         return Handle(name, ensemble, info)
     counted_ref = CountedReference(info.object_id, token)
-    known = [each.client for each in attachments() if each.plan.ensemble == ensemble and not each.client.is_closed]
+    known = [each.client for each in connections() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
         counted_ref.hold(known[0], at_once=True)
     elif name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
@@ -720,9 +720,9 @@ def _name_of_lineage(ensemble: str) -> str:
 
 def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
     """Connect to the ensemble, unless it was shut down, and report that this process uses the object."""
-    attachment = find_attachment(name, ensemble)
-    if attachment is not None and attachment.plan.ensemble == ensemble:
-        counted_ref.hold(attachment.client, at_once=True)
+    connection = find_connection(name, ensemble)
+    if connection is not None and connection.plan.ensemble == ensemble:
+        counted_ref.hold(connection.client, at_once=True)
 
 
 #: Operators that a handle forwards as calls. ``ObjectManager`` provides ``with``, and a handle is always true.

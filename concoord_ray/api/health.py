@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import actors, archive_requests, gcs, placement
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Observed
@@ -163,9 +163,9 @@ def _starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     """Return the status of the owner's members, from their directory. ``own`` is the status of the guest's members."""
     plan = run.plan
-    participant = attachment_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.participant
+    messenger = connection_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.messenger
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
-    while not (directory := participant.listed).members and time.monotonic() < until_s:
+    while not (directory := messenger.listed).members and time.monotonic() < until_s:
         time.sleep(_LOOK_AGAIN_S)
     status = _status_of(plan, placement.observed_in(directory), {}, [])
     waiting = (*own.acceptors, *own.replicas, *own.registries) if run.has_members else ()

@@ -34,7 +34,7 @@ from concoord_ray.api.resizing import shut_down_error
 from concoord_ray.api.restore_sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import NO_STATE, RunInfo
-from concoord_ray.caller.ensemble_connection import attachment_to, check_has_members, detach
+from concoord_ray.caller.ensemble_connection import check_has_members, connection_to, detach
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.gcs import Plan, Rescued, Run
 from concoord_ray.cluster.initial_snapshot import (
@@ -47,7 +47,7 @@ from concoord_ray.cluster.initial_snapshot import (
     unobserved,
 )
 from concoord_ray.cluster.members import await_nodes, build, destroy
-from concoord_ray.cluster.restart import find_in_scratch, find_replaced, find_saved
+from concoord_ray.cluster.restart import find_in_temp_dirs, find_replaced, find_saved
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
 from concoord_ray.disk.log_files import LogFiles
@@ -122,7 +122,7 @@ def backup(
     check_has_members("backup()")
     write, name = backup_writer(path), or_default(name)
     until_s = time.monotonic() + timeout_s
-    attachment_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
+    connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     gcs.check_is_owner(name, "backup()")
     found = status(name)
     if found.leader is None or found.leader.applied_slot is None:
@@ -132,7 +132,7 @@ def backup(
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
-    plan = _current_run(attachment_to(name).plan).plan
+    plan = _current_run(connection_to(name).plan).plan
     with step(progress, "Taking a snapshot"):
         _, data = _state_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
     with step(progress, "Writing the backup"):
@@ -252,8 +252,8 @@ def restore(
     name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)
     if at is None and source is None:
         raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
-    attachment = attachment_to(or_default(ensemble))
-    run, client = _current_run(attachment.plan), attachment.client
+    connection = connection_to(or_default(ensemble))
+    run, client = _current_run(connection.plan), connection.client
     plan = run.plan
     if not run.has_members:
         raise ConfigurationError(
@@ -279,7 +279,7 @@ def restore(
 
 
 def _current_run(plan: Plan) -> Run:
-    """Return the run that has this cluster's members now. An attachment has the plan of the run in which it began."""
+    """Return the run that has this cluster's members now. A connection has the plan of the run in which it began."""
     if (run := gcs.find_current(plan)) is None:
         raise shut_down_error(plan.name)
     return run
@@ -294,7 +294,7 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
     for record in (found := machine.objects.with_keyed(info.object_id))[1:]:
-        _check_home(info, record.info.subscript, plan.name)
+        _check_home(info, record.info.key_text, plan.name)
     groups = dict.fromkeys(record.group for record in found)
     members = {object_id for group in groups for object_id in group.objects}
     if case := next((each for each in machine.quarantined if each.object_id in members), None):
@@ -308,10 +308,10 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
     return command
 
 
-def _check_home(family: ObjectInfo, subscript: str, ensemble: str) -> None:
+def _check_home(family: ObjectInfo, key_text: str, ensemble: str) -> None:
     """Raise ConfigurationError if a copy would give a key of a family in several ensembles a second object."""
-    if ensemble in family.ensembles and (home := home_of(subscript, family.ensembles)) != ensemble:
-        raise ConfigurationError(f"The key {subscript} of {family.name!r} belongs in {home!r}: restore it there.")
+    if ensemble in family.ensembles and (home := home_of(key_text, family.ensembles)) != ensemble:
+        raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {home!r}: restore it there.")
 
 
 def _archive_last_calls(name: str) -> None:
@@ -340,12 +340,12 @@ def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, pr
     else:
         state = build(plan, until_s, saved, progress)
         if state is not None and state.has_quarantines:
-            retry_missing_code(attachment_to(plan.name, plan.ensemble).client)
+            retry_missing_code(connection_to(plan.name, plan.ensemble).client)
     if state is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
     if plan.config.archive:
         wake_controller(plan)
-    client = attachment_to(plan.name, plan.ensemble, plan.clients_id).client
+    client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
     client.wait_until_open(max(1.0, until_s - time.monotonic()))
     return state
 
@@ -429,13 +429,13 @@ def _archive_if_further(
 
     The recovered state will supersede the archive's, so the recovery must not start from an older state. If both states
     are of the same ensemble, the one with more slots wins. If they are of different ensembles, the archive wins if the
-    run that wrote its last link has a generation of at least ``generation``, which is the generation of ``last``.
+    run that wrote its last manifest has a generation of at least ``generation``, which is the generation of ``last``.
     """
-    link = Chain(archive, name).last()
-    if link is None or link.next_slot == NO_STATE:
+    manifest = Chain(archive, name).last()
+    if manifest is None or manifest.next_slot == NO_STATE:
         return last
-    is_same = link.owner.ensemble == last.saved.ensemble
-    is_further = link.next_slot > last.saved.next_slot if is_same else link.owner.generation >= generation
+    is_same = manifest.owner.ensemble == last.saved.ensemble
+    is_further = manifest.next_slot > last.saved.next_slot if is_same else manifest.owner.generation >= generation
     return _state_in(archive, name, None, progress)._replace(file=last.file) if is_further else last
 
 
@@ -515,7 +515,7 @@ def _furthest_state(old: Plan, until_s: float) -> _RecoveredState:
         index, data = _state_of_any(old, further, until_s)
         best = _RecoveredState(SavedState.of(data), f"replica {index}", needs_rescue=True)
     known = SavedState(old.ensemble) if best is None else best.saved
-    if not (old.config.storage or old.rescued) and (saved := find_in_scratch(old, known)).next_slot > known.next_slot:
+    if not (old.config.storage or old.rescued) and (saved := find_in_temp_dirs(old, known)).next_slot > known.next_slot:
         return _RecoveredState(saved, "the members' temporary files", needs_rescue=True)
     if best is not None:
         return best

@@ -15,7 +15,7 @@ import ray
 
 from concoord_ray.api.health import EnsembleStatus, gather_status
 from concoord_ray.archive.ownership import Reason, holds_up_drain
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, environment, gcs, placement
 from concoord_ray.cluster.gcs import Phase, Plan, Run
@@ -65,10 +65,10 @@ def resize(
             )
     size = _layout_to_resize(plan).size
     gcs.check_is_owner(plan.name, "resize()")
-    attachment = attachment_to(plan.name, plan.ensemble, plan.clients_id)
+    connection = connection_to(plan.name, plan.ensemble, plan.clients_id)
     if max(acceptors or 1, replicas or 1) > max(size):
         await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
-    await_answer(attachment.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
+    await_answer(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
     is_recorded = False
     while not is_recorded:
         layout = _layout_to_resize(plan)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
-from concoord_ray.archive.manifest import ChainLink, RunInfo
+from concoord_ray.archive.manifest import Manifest, RunInfo
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.cluster.initial_snapshot import OnProgress, step
 from concoord_ray.disk.files import (
@@ -99,8 +99,8 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
     return SourceState(SavedState.of(snapshot), f"the backup {source}")
 
 
-def _find_at_url(url: str, name: str) -> tuple[Chain, ChainLink] | Callable[[], bytes]:
-    """Return the archive at a URL with its last link, or a function that downloads the backup there.
+def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], bytes]:
+    """Return the archive at a URL with its last manifest, or a function that downloads the backup there.
 
     An archive's URL is the value that was given as ``archive=``, optionally followed by "/" and the name of an
     ensemble. A store may deny access to a path that does not exist, so its errors are raised only if neither an archive

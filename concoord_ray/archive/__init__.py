@@ -1,29 +1,30 @@
 """The archive: an ensemble's snapshots and decided log in object storage, and which run owns them.
 
-``<url>/<ensemble name>/`` has snapshot files, and one **chain** of numbered **links**. A link has the next part of the
-log, names the newest snapshot, and is its owner's sign of life. The models are Litestream and SlateDB's fencing::
+``<url>/<ensemble name>/`` has snapshot files, and one **chain** of numbered **manifests**. A manifest has the next part
+of the log, names the newest snapshot, and is its owner's sign of life. The models are Litestream and SlateDB's
+fencing::
 
     log/  …  41 log ── 42 log ── 43 release ── 44 claim ── 45 log  …      each by put-if-absent
-                └─────────┴──────▶ snapshots/41-…  ◀── and so on: every link names the newest snapshot
+                └─────────┴──────▶ snapshots/41-…  ◀── and so on: every manifest names the newest snapshot
 
 The rules:
 
-- A1. Links are written only by put-if-absent, each under the number after the last. So the chain has no forks.
-- A2. A run writes links only after its own claim, and only while the last link is its own and is no release. A run
-  that finds another run's link is **fenced**: it stops serving for good.
-- A3. A claim is written directly after the link whose state the new run has restored. So the claim fails if the old
-  owner has written another link since.
+- A1. Manifests are written only by put-if-absent, each under the number after the last. So the chain has no forks.
+- A2. A run writes manifests only after its own claim, and only while the last manifest is its own and is no release. A
+  run that finds another run's manifest is **fenced**: it stops serving for good.
+- A3. A claim is written directly after the manifest whose state the new run has restored. So the claim fails if the old
+  owner has written another manifest since.
 - A4. A release has a snapshot of all that the run will ever execute, because the run has entered its last view.
-- A5. A snapshot is uploaded before a link names it. A link's state is restored from the snapshot that it names, and the
-  log in the links from that snapshot's ``first_link`` on.
-- A6. Retention deletes snapshots before links. After a put, the writer checks that the previous link's snapshot is
-  still there. Otherwise a writer that was paused for long could put a link under a number that retention has freed, and
-  mistake that link for the end of the chain.
+- A5. A snapshot is uploaded before a manifest names it. A manifest's state is restored from the snapshot that it names,
+  and the log in the manifests from that snapshot's ``first_manifest`` on.
+- A6. Retention deletes snapshots before manifests. After a put, the writer checks that the previous manifest's snapshot
+  is still there. Otherwise a writer that was paused for long could put a manifest under a number that retention has
+  freed, and mistake that manifest for the end of the chain.
 - A7. Calls never wait for the archive. Replicas keep the log that is not uploaded yet, up to a limit. Beyond that
   limit, the chain goes on from a new snapshot, and has a **gap**.
 - A8. The owner checks regularly, and for each ``flush``, that all that a restore needs is there. If anything has been
-  deleted, it goes on from a new snapshot. But if another run has begun a new chain first, the owner deletes the link
-  that it has put into that chain, and is fenced.
+  deleted, it goes on from a new snapshot. But if another run has begun a new chain first, the owner deletes the
+  manifest that it has put into that chain, and is fenced.
 - A9. Wall time is only a label. Retention goes by the chain's own monotonic **age**, and a takeover by the silence that
   the next owner has watched. A restore to a wall time is refused unless the log has one state for it (``timeline``).
 - A10. A fenced run may have calls that the chain lacks. It is over only when it has saved its last state as a backup:
@@ -33,11 +34,11 @@ The rules:
 
 1. ``upload_policy`` is pure, and decides what the leader writes next; ``roles.archiver`` makes the requests in threads.
    The writer reads the replica's own log, so nothing is added to the path of a call, and any leader can go on.
-2. If a link's number is taken, the writer reads the end of the ``chain``. A link of its own run was a deposed leader's,
-   or its own whose answer was lost. A link of another run fences it.
+2. If a manifest's number is taken, the writer reads the end of the ``chain``. A manifest of its own run was a deposed
+   leader's, or its own whose answer was lost. A manifest of another run fences it.
 3. A run ends by a stop-sign to its **last view**, whose leaders serve nobody. So the log fixes the final state, whoever
    leads or restarts. In an orderly end the leader then uploads that state, and writes the release.
-4. The next start restores the last link's state. Its claim comes last, just before the first view is decided.
+4. The next start restores the last manifest's state. Its claim comes last, just before the first view is decided.
 
 Calls never wait for the archive, so it is no lease: a run that is cut off from both the bucket and its successor goes
 on serving. Its generation is far below its successor's, so fencing tokens still tell them apart.

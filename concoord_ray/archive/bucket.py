@@ -191,7 +191,8 @@ class Bucket:
             self._sync(key)
             return True
 
-        # The longest timeout would keep an owner silent for minutes. The owner rather tries again with a smaller link.
+        # The longest timeout would keep an owner silent for minutes. The owner rather tries again with a smaller
+        # manifest.
         return self._request("write", key, create, _TIMEOUTS_S if len(data) <= _SMALL_BYTES else _LONG_TIMEOUTS_S[:2])
 
     def delete(self, keys: Sequence[str]) -> None:

@@ -1,7 +1,7 @@
 """Read, extend and shorten the chain of one archive. Every method blocks, and may raise ``ArchiveUnavailable``.
 
-Link 1,234,567 is the object ``log/000001/234/000001234567``. So three short listings find the last link, in whatever
-order a store lists its objects.
+Manifest 1,234,567 is the object ``log/000001/234/000001234567``. So three short listings find the last manifest, in
+whatever order a store lists its objects.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.manifest import (
     NO_STATE,
-    ChainLink,
     Contact,
-    LinkKind,
+    Manifest,
+    ManifestKind,
     RunInfo,
     SnapshotRef,
-    decode_link,
-    encode_link,
+    decode_manifest,
+    encode_manifest,
 )
 from concoord_ray.archive.timeline import ClockReading
 from concoord_ray.disk.files import file_pieces, parse_file
@@ -35,22 +35,22 @@ from concoord_ray.protocol.snapshots import header
 from concoord_ray.thread_pool import ThreadPool
 
 _LOG, _SNAPSHOTS, _FENCED = "log", "snapshots", "fenced"
-#: The number of links that a restore downloads at once.
+#: The number of manifests that a restore downloads at once.
 AT_ONCE = 16
-#: How many further links a search tries in place of one that is damaged or missing.
+#: How many further manifests a search tries in place of one that is damaged or missing.
 _NEIGHBOURS = 4
 _UNDO = "Put it back, or go back to a time before it with concoord.recover(source=..., at=...)."
 
 
 class ChainEnd(NamedTuple):
-    """The last link, and whether the snapshot that it names exists in the bucket."""
+    """The last manifest, and whether the snapshot that it names exists in the bucket."""
 
-    link: ChainLink
+    manifest: Manifest
     is_whole: bool
 
 
 def key_of(number: int) -> str:
-    """Return the name of a link's object."""
+    """Return the name of a manifest's object."""
     return f"{_LOG}/{number // 1_000_000:06}/{number // 1000 % 1000:03}/{number:012}"
 
 
@@ -75,19 +75,19 @@ class Chain:
 
     # Reading.
 
-    def find(self, number: int) -> ChainLink | None:
-        """Return a link, or None if there is none. This is one request. Raises StorageCorrupt."""
+    def find(self, number: int) -> Manifest | None:
+        """Return a manifest, or None if there is none. This is one request. Raises StorageCorrupt."""
         data = self.bucket.get(key := key_of(number))
-        return None if data is None else decode_link(data, number, self.bucket.url_of(key))
+        return None if data is None else decode_manifest(data, number, self.bucket.url_of(key))
 
-    def read(self, number: int) -> ChainLink:
-        """Return a link. Raises StorageCorrupt if it is missing or damaged."""
-        if (link := self.find(number)) is None:
+    def read(self, number: int) -> Manifest:
+        """Return a manifest. Raises StorageCorrupt if it is missing or damaged."""
+        if (manifest := self.find(number)) is None:
             raise StorageCorrupt(f"{self.bucket.url_of(key_of(number))} is missing.")
-        return link
+        return manifest
 
-    def last(self) -> ChainLink | None:
-        """Return the last link, or None if the archive is empty. Raises StorageCorrupt."""
+    def last(self) -> Manifest | None:
+        """Return the last manifest, or None if the archive is empty. Raises StorageCorrupt."""
         for numbers in self._folders(backwards=True):
             if numbers:
                 try:
@@ -101,72 +101,75 @@ class Chain:
             )
         return None
 
-    def after(self, known: ChainLink) -> ChainLink:
-        """Return the last link, given a recent one. This is one request if ``known`` is still the last."""
+    def after(self, known: Manifest) -> Manifest:
+        """Return the last manifest, given a recent one. This is one request if ``known`` is still the last."""
         for _ in range(_NEIGHBOURS):  # A listing takes as many requests.
             if (following := self.find(known.number + 1)) is None:
                 return known
             known = following
         return self.last() or known
 
-    def end(self, known: ChainLink | None = None) -> ChainEnd:
+    def end(self, known: Manifest | None = None) -> ChainEnd:
         """Return the end of a chain that has been claimed.
 
-        If all links have been deleted, the chain goes on after ``known``. Without that, this raises StorageCorrupt.
+        If all manifests have been deleted, the chain goes on after ``known``. Without that, this raises StorageCorrupt.
         """
         if known is not None and not self.last_number():
             return ChainEnd(known, is_whole=False)
-        if (link := self.last()) is None:
+        if (manifest := self.last()) is None:
             raise StorageCorrupt(
                 f"{self} is empty, although this run has claimed it. It was deleted, or is not the same place on every "
                 f"node: file:// needs a file system that all nodes share."
             )
-        return ChainEnd(replace(link, log=b""), self._is_whole(link))
+        return ChainEnd(replace(manifest, log=b""), self._is_whole(manifest))
 
-    def oldest(self, last: ChainLink) -> ChainLink:
-        """Return the first link whose state can be restored."""
+    def oldest(self, last: Manifest) -> Manifest:
+        """Return the first manifest whose state can be restored."""
         first = self.first_number()
-        before = self.search(first, last.number, lambda link: link.first_link < first or link.next_slot == NO_STATE)
+        before = self.search(
+            first, last.number, lambda manifest: manifest.first_manifest < first or manifest.next_slot == NO_STATE
+        )
         return self.read(first if before is None else min(before.number + 1, last.number))
 
     def snapshot_keys(self) -> dict[str, int]:
-        """Return the names of the snapshots' objects, oldest first, each with its ``first_link``."""
+        """Return the names of the snapshots' objects, oldest first, each with its ``first_manifest``."""
         names = ((name, name.partition("-")[0]) for name in self.bucket.children(_SNAPSHOTS))
         return {f"{_SNAPSHOTS}/{name}": int(number) for name, number in names if number.isdigit()}
 
-    def missing(self, link: ChainLink) -> dict[str, int]:
-        """Return the keys of the missing objects that a restore of ``manifest`` needs, each with the number of its link.
+    def missing(self, manifest: Manifest) -> dict[str, int]:
+        """Return the keys of the missing objects that a restore of ``manifest`` needs, each with its manifest's number.
 
-        A snapshot counts as a part of its ``first_link``. Nothing is downloaded, so damage in an object is not found.
+        A snapshot counts as a part of its ``first_manifest``. Nothing is downloaded, so damage in an object is not
+        found.
         """
-        keys = {key_of(number): number for number in range(link.first_link, link.number + 1)}
+        keys = {key_of(number): number for number in range(manifest.first_manifest, manifest.number + 1)}
         for folder in sorted({key.rpartition("/")[0] for key in keys}):
             for name in self.bucket.children(folder):
                 keys.pop(f"{folder}/{name}", None)
-        if link.snapshot is not None and not self.bucket.exists(link.snapshot.key):
-            return {link.snapshot.key: link.first_link, **keys}
+        if manifest.snapshot is not None and not self.bucket.exists(manifest.snapshot.key):
+            return {manifest.snapshot.key: manifest.first_manifest, **keys}
         return keys
 
     def fenced_states(self) -> list[str]:
         """Return the URLs of the states that fenced runs have saved, oldest first (Rule A10)."""
         return [self.bucket.url_of(f"{_FENCED}/{name}") for name in self.bucket.children(_FENCED)]
 
-    def state(self, link: ChainLink, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
-        """Download the saved state up to and including ``manifest``. Raises StorageCorrupt, which names the bad object."""
-        if link.next_slot == NO_STATE:
+    def state(self, manifest: Manifest, progress: Callable[[str, int, int], None] = lambda *_: None) -> SavedState:
+        """Download the saved state up to and including ``manifest``. StorageCorrupt names a bad object."""
+        if manifest.next_slot == NO_STATE:
             raise StorageCorrupt(
                 f"{self} has no state: its owner began from storage=, and ended before it had uploaded a snapshot. "
                 f"Start on the nodes that have those data, or delete {self} to begin without them."
             )
-        numbers = range(link.first_link, link.number + 1)
+        numbers = range(manifest.first_manifest, manifest.number + 1)
         segments = []
         pool = ThreadPool(AT_ONCE, "concoord-archive")
         try:
-            snapshot = pool.submit(self._snapshot, link.snapshot)
+            snapshot = pool.submit(self._snapshot, manifest.snapshot)
             for done, each in enumerate(pool.map(self.read, numbers), 1):
                 segments += each.segments(self.bucket.url_of(key_of(each.number)))
                 progress("Reading the archive", done, len(numbers) + 1)
-            saved = SavedState(link.owner.ensemble, snapshot.result(), config=link.owner.config)
+            saved = SavedState(manifest.owner.ensemble, snapshot.result(), config=manifest.owner.config)
         except StorageCorrupt as error:
             raise StorageCorrupt(f"The archive cannot be restored: {error} {_UNDO}") from error
         finally:
@@ -176,47 +179,51 @@ class Chain:
 
     # Writing.
 
-    def append(self, link: ChainLink, previous: ChainLink | None, segment: Segment | None = None) -> ChainEnd:
-        """Try to write the link after ``previous``, and return the chain's end, possibly another writer's link."""
-        whole = link if segment is None else replace(link, log=encode_segment(segment))
+    def append(self, manifest: Manifest, previous: Manifest | None, segment: Segment | None = None) -> ChainEnd:
+        """Try to write the manifest after ``previous``. Return the chain's end, which may be another writer's."""
+        whole = manifest if segment is None else replace(manifest, log=encode_segment(segment))
         is_written = self._create(whole)
         if is_written and previous is not None and self._is_whole(previous):  # Rule A6.
-            return ChainEnd(link, is_whole=True)
+            return ChainEnd(manifest, is_whole=True)
         end = self.end()
-        if previous is not None and end == (link, False) and self._has_begun_anew(previous):  # Rule A8.
-            self.bucket.delete([key_of(link.number)])
+        if previous is not None and end == (manifest, False) and self._has_begun_anew(previous):  # Rule A8.
+            self.bucket.delete([key_of(manifest.number)])
             return self.end()
         return end
 
     def claim(
         self,
         run: RunInfo,
-        previous: ChainLink | None,
+        previous: Manifest | None,
         members: tuple[Contact, ...] = (),
         seed: bytes = b"",
         *,
         is_restart: bool = False,
     ) -> bool:
-        """Write a run's first link after ``previous`` (Rule A3), and return whether the run owns the archive now.
+        """Write a run's first manifest after ``previous`` (Rule A3), and return whether the run owns the archive now.
 
         The run begins with the snapshot ``seed``, or from its nodes' disks (``is_restart``), or empty. Safe to repeat.
         Raises ConfigurationError if the store does not have put-if-absent.
         """
         now_ns = time.time_ns()
         if previous is None:
-            link = ChainLink(1, LinkKind.CLAIM, run, now_ns, 0, NO_STATE if is_restart else 0, founder=run.run_id)
+            manifest = Manifest(
+                1, ManifestKind.CLAIM, run, now_ns, 0, NO_STATE if is_restart else 0, founder=run.run_id
+            )
         else:
-            link = previous.following(LinkKind.CLAIM, run, now_ns)
+            manifest = previous.following(ManifestKind.CLAIM, run, now_ns)
         if not is_restart:
             if seed and (previous is None or previous.owner.ensemble != run.ensemble):
                 slot = header(seed).next_slot
-                first = SnapshotRef(link.number, slot, run.run_id, len(seed), now_ns, link.effort_bytes, link.age_s)
+                first = SnapshotRef(
+                    manifest.number, slot, run.run_id, len(seed), now_ns, manifest.effort_bytes, manifest.age_s
+                )
                 self.upload(first, seed, run.ensemble)
-                link = replace(link, next_slot=slot, snapshot=first, wall_ns=time.time_ns())
-            link = link.with_readings([ClockReading(link.next_slot, now_ns)])
-        link = replace(link, members=members)
-        last = self.append(link, previous).link
-        if last == link and self.bucket.create(key_of(link.number), encode_link(link)):
+                manifest = replace(manifest, next_slot=slot, snapshot=first, wall_ns=time.time_ns())
+            manifest = manifest.with_readings([ClockReading(manifest.next_slot, now_ns)])
+        manifest = replace(manifest, members=members)
+        last = self.append(manifest, previous).manifest
+        if last == manifest and self.bucket.create(key_of(manifest.number), encode_manifest(manifest)):
             raise ConfigurationError(
                 f"{self} is in a store that ignores put-if-absent (If-None-Match), so two clusters could own it at "
                 f"once. Use a store, or a release of it, that has conditional writes."
@@ -233,24 +240,26 @@ class Chain:
         self.bucket.put(key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
         return self.bucket.url_of(key)
 
-    def prune(self, last: ChainLink, retention_s: float) -> None:
-        """Delete the snapshots and links that are needed only for states over ``retention_s`` older than ``last``."""
-        kept = self.search(self.first_number(), last.number, lambda link: link.age_s <= last.age_s - retention_s)
-        if kept is None or kept.first_link == 1 or not self._is_whole(kept):
+    def prune(self, last: Manifest, retention_s: float) -> None:
+        """Delete the snapshots and manifests that only serve states over ``retention_s`` older than ``last``."""
+        kept = self.search(
+            self.first_number(), last.number, lambda manifest: manifest.age_s <= last.age_s - retention_s
+        )
+        if kept is None or kept.first_manifest == 1 or not self._is_whole(kept):
             return
-        old = [key for key, first_link in self.snapshot_keys().items() if first_link < kept.first_link]
+        old = [key for key, first_manifest in self.snapshot_keys().items() if first_manifest < kept.first_manifest]
         self.bucket.delete([key_of(1), *old])  # Rule A6.
         for numbers in self._folders(backwards=False):
-            self.bucket.delete([key_of(number) for number in numbers if number < kept.first_link])
-            if numbers and numbers[-1] >= kept.first_link:
+            self.bucket.delete([key_of(number) for number in numbers if number < kept.first_manifest])
+            if numbers and numbers[-1] >= kept.first_manifest:
                 return
 
-    def _create(self, link: ChainLink) -> bool:
-        """Return True if this call has written a link, and False if there is a link of that number."""
-        key = key_of(link.number)
+    def _create(self, manifest: Manifest) -> bool:
+        """Return True if this call has written a manifest, and False if there is a manifest of that number."""
+        key = key_of(manifest.number)
         failure = ArchiveUnavailable(f"Cannot write {self.bucket.url_of(key)}: another write to it is under way.")
         try:
-            if self.bucket.create(key, encode_link(link)):
+            if self.bucket.create(key, encode_manifest(manifest)):
                 return True
         except ArchiveUnavailable as error:
             failure = error
@@ -259,11 +268,11 @@ class Chain:
                 return False
         raise failure
 
-    def _is_whole(self, link: ChainLink) -> bool:
-        """Return whether the snapshot that ``manifest`` names exists. If it names none, return whether link 1 exists."""
-        return self.bucket.exists(key_of(1) if link.snapshot is None else link.snapshot.key)
+    def _is_whole(self, manifest: Manifest) -> bool:
+        """Return whether the snapshot that ``manifest`` names exists, or manifest 1 if it names none."""
+        return self.bucket.exists(key_of(1) if manifest.snapshot is None else manifest.snapshot.key)
 
-    def _has_begun_anew(self, known: ChainLink) -> bool:
+    def _has_begun_anew(self, known: Manifest) -> bool:
         """Return whether the chain that contained ``known`` was deleted, and another run has begun a new chain."""
         first = None if self.bucket.exists(key_of(known.number)) else self.find(1)
         return first is not None and first.founder != known.founder
@@ -280,7 +289,7 @@ class Chain:
         return content
 
     def _folders(self, *, backwards: bool) -> Iterator[list[int]]:
-        """Yield the numbers of the links, folder by folder."""
+        """Yield the numbers of the manifests, folder by folder."""
 
         def names(prefix: str) -> list[str]:
             return sorted(filter(str.isdigit, self.bucket.children(prefix)), reverse=backwards)
@@ -290,33 +299,33 @@ class Chain:
                 yield sorted(map(int, names(f"{_LOG}/{millions}/{thousands}")))
 
     def last_number(self) -> int:
-        """Return the number of the last link, which may be damaged; 0 if there is none."""
+        """Return the number of the last manifest, which may be damaged; 0 if there is none."""
         return next((numbers[-1] for numbers in self._folders(backwards=True) if numbers), 0)
 
     def first_number(self) -> int:
         """Return the number below which retention has deleted the chain."""
         return 1 if self.bucket.exists(key_of(1)) else min(self.snapshot_keys().values(), default=1)
 
-    def search(self, low: int, high: int, is_early: Callable[[ChainLink], bool]) -> ChainLink | None:
-        """Return the last link from ``low`` to ``high`` for which ``is_early`` is true, or None. Uses bisection.
+    def search(self, low: int, high: int, is_early: Callable[[Manifest], bool]) -> Manifest | None:
+        """Return the last manifest from ``low`` to ``high`` for which ``is_early`` is true, or None. Uses bisection.
 
-        If some links are unreadable, the result may be an earlier link.
+        If some manifests are unreadable, the result may be an earlier manifest.
         """
         found = None
         while low <= high:
             middle = (low + high) // 2
-            link = self._any_of(range(middle, min(high, middle + _NEIGHBOURS) + 1))
-            if link is None and middle + _NEIGHBOURS < high:  # Retention has deleted these links.
+            manifest = self._any_of(range(middle, min(high, middle + _NEIGHBOURS) + 1))
+            if manifest is None and middle + _NEIGHBOURS < high:  # Retention has deleted these manifests.
                 low = middle + 1
-            elif link is not None and is_early(link):
-                low, found = link.number + 1, link
+            elif manifest is not None and is_early(manifest):
+                low, found = manifest.number + 1, manifest
             else:
                 high = middle - 1
         return found
 
-    def _any_of(self, numbers: range) -> ChainLink | None:
-        """Return the first of these links that can be read."""
+    def _any_of(self, numbers: range) -> Manifest | None:
+        """Return the first of these manifests that can be read."""
         for number in numbers:
-            with suppress(StorageCorrupt):  # A restore that needs this link will name it.
+            with suppress(StorageCorrupt):  # A restore that needs this manifest will name it.
                 return self.read(number)
         return None

@@ -8,11 +8,11 @@ import msgspec
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, time_text
-from concoord_ray.archive.manifest import NO_STATE, ChainLink, LinkKind
+from concoord_ray.archive.manifest import NO_STATE, Manifest, ManifestKind
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.thread_pool import ThreadPool
 
-#: The number of links that are downloaded at once.
+#: The number of manifests that are downloaded at once.
 _AT_ONCE = 16
 #: Of the objects that the latest state needs, at most so many are named as missing.
 _MOST_MISSING = 5
@@ -23,7 +23,7 @@ class ListedSnapshot(msgspec.Struct, frozen=True):
 
     url: str
     slot: int
-    #: About when it was taken. Empty if the link after it is damaged or not written yet.
+    #: About when it was taken. Empty if the manifest after it is damaged or not written yet.
     time: str
 
 
@@ -38,13 +38,14 @@ class Contents(msgspec.Struct, frozen=True):
     #: The periods in between that cannot be restored, because the log could not be uploaded.
     gaps: tuple[tuple[str, str], ...]
     next_slot: int
-    #: Whether the last owner has ended in order. If it has not, ``last_written`` is the time of its last link, and
+    #: Whether the last owner has ended in order. If it has not, ``last_written`` is the time of its last manifest, and
     #: ``hosts`` are the hosts of its members.
     is_released: bool
     last_written: str
     hosts: tuple[str, ...]
     snapshots: tuple[ListedSnapshot, ...]
-    #: The missing or damaged links and snapshots that this listing has found. Of the older ones it checks only a few.
+    #: The missing or damaged manifests and snapshots that this listing has found. Of the older ones it checks only a
+    #: few.
     faults: tuple[str, ...]
     #: The URLs of the last states of owners that were replaced while they ran. The archive may lack their last calls.
     fenced: tuple[str, ...]
@@ -57,10 +58,10 @@ def list_archives(url: str, name: str | None = None) -> list[Contents]:
     return [_contents(each, chain, last) for each, chain in chains.items() if (last := chain.last()) is not None]
 
 
-def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
+def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
     faults: list[str] = []
 
-    def read(number: int) -> ChainLink | None:
+    def read(number: int) -> Manifest | None:
         try:
             return msgspec.structs.replace(chain.read(number), log=b"") if number <= last.number else None
         except StorageCorrupt as error:
@@ -69,10 +70,12 @@ def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
 
     keys, oldest = chain.snapshot_keys(), chain.oldest(last)
     with ThreadPool(_AT_ONCE, "concoord-archive") as pool:
-        links = dict(zip(keys, pool.map(read, keys.values()), strict=True))
-    after_gaps = {each.number: each for each in links.values() if each and each.follows_gap}
-    before_gaps = ((read(number - 1), link) for number, link in after_gaps.items() if number > oldest.number)
-    gaps = tuple((time_text(before.as_of_ns), time_text(link.as_of_ns)) for before, link in before_gaps if before)
+        manifests = dict(zip(keys, pool.map(read, keys.values()), strict=True))
+    after_gaps = {each.number: each for each in manifests.values() if each and each.follows_gap}
+    before_gaps = ((read(number - 1), manifest) for number, manifest in after_gaps.items() if number > oldest.number)
+    gaps = tuple(
+        (time_text(before.as_of_ns), time_text(manifest.as_of_ns)) for before, manifest in before_gaps if before
+    )
     faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MOST_MISSING))
     has_state = last.next_slot != NO_STATE
     return Contents(
@@ -82,12 +85,14 @@ def _contents(name: str, chain: Chain, last: ChainLink) -> Contents:
         time_text(last.as_of_ns) if has_state else "",
         gaps,
         max(0, last.next_slot),
-        last.kind is LinkKind.RELEASE,
+        last.kind is ManifestKind.RELEASE,
         time_text(last.wall_ns),
         tuple(sorted({each.host for each in last.members})),
         tuple(
-            ListedSnapshot(chain.bucket.url_of(key), int(key.split("-")[1]), time_text(link.wall_ns) if link else "")
-            for key, link in links.items()
+            ListedSnapshot(
+                chain.bucket.url_of(key), int(key.split("-")[1]), time_text(manifest.wall_ns) if manifest else ""
+            )
+            for key, manifest in manifests.items()
         ),
         tuple(sorted(set(faults))),
         tuple(chain.fenced_states()),

@@ -1,7 +1,7 @@
-"""A link is one object of an archive's chain. It says which run wrote it, and which state can be restored from it.
+"""A manifest is one object of an archive's chain. It says which run wrote it, and which state can be restored from it.
 
-A link is stored as magic bytes, a map in MessagePack, and a checksum. Unknown fields are ignored, so that a version of
-this package with another protocol can still tell who owns an archive.
+A manifest is stored as magic bytes, a map in MessagePack, and a checksum. Unknown fields are ignored, so that a version
+of this package with another protocol can still tell who owns an archive.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ from concoord_ray.protocol.log_segments import Segment, decode_segments
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
 _DEFAULTS = Config()
-#: ``ChainLink.next_slot`` while the archive has no state yet, because the run has begun from its nodes' disks.
+#: ``Manifest.next_slot`` while the archive has no state yet, because the run has begun from its nodes' disks.
 NO_STATE = -1
 
 
-class LinkKind(str, enum.Enum):
-    """The kind of a link, which says whether it begins, continues or ends the ownership of the archive."""
+class ManifestKind(str, enum.Enum):
+    """The kind of a manifest, which says whether it begins, continues or ends the ownership of the archive."""
 
-    #: The first link of a run.
+    #: The first manifest of a run.
     CLAIM = "claim"
     #: The next part of the log, if there is any, and a sign of life.
     LOG = "log"
-    #: The last link of a run that has ended in order.
+    #: The last manifest of a run that has ended in order.
     RELEASE = "release"
 
 
 class RunInfo(msgspec.Struct, frozen=True):
-    """The run that has written a link."""
+    """The run that has written a manifest."""
 
     run_id: str
     ensemble: str
@@ -77,14 +77,14 @@ def numeric_settings(config: Config) -> dict[str, int | float]:
 class SnapshotRef(msgspec.Struct, frozen=True):
     """A snapshot in the archive."""
 
-    #: The log after the snapshot is in the links from this number on.
-    first_link: int
+    #: The log after the snapshot is in the manifests from this number on.
+    first_manifest: int = msgspec.field(name="first_link")
     slot: int
     run_id: str
     size_bytes: int
     #: When it was taken.
     wall_ns: int
-    #: The chain's ``effort_bytes`` before ``first_link``.
+    #: The chain's ``effort_bytes`` before ``first_manifest``.
     effort_bytes: int = 0
     #: The chain's ``age_s`` when the snapshot was begun.
     age_s: float = 0.0
@@ -95,7 +95,7 @@ class SnapshotRef(msgspec.Struct, frozen=True):
 
         The key includes ``wall_ns``, so that a deposed leader's late upload cannot overwrite another snapshot.
         """
-        return f"snapshots/{self.first_link:012}-{self.slot}-{self.run_id}-{self.wall_ns}"
+        return f"snapshots/{self.first_manifest:012}-{self.slot}-{self.run_id}-{self.wall_ns}"
 
 
 class Contact(NamedTuple):
@@ -116,83 +116,85 @@ class Successor(msgspec.Struct, frozen=True):
     members: tuple[Contact, ...] = ()
 
 
-class ChainLink(msgspec.Struct, frozen=True):
-    """One link. The first has the number 1."""
+class Manifest(msgspec.Struct, frozen=True):
+    """One manifest. The first has the number 1."""
 
     number: int
-    kind: LinkKind
+    kind: ManifestKind
     owner: RunInfo
     #: When it was written, by the writer's clock.
     wall_ns: int
-    #: The chain up to this link has every slot below ``next_slot``. These slots include all calls that were answered
-    #: before the wall time ``as_of_ns``. It goes back if the clock does.
+    #: The chain up to this manifest has every slot below ``next_slot``. These slots include all calls that were
+    #: answered before the wall time ``as_of_ns``. It goes back if the clock does.
     as_of_ns: int
     next_slot: int
-    #: The snapshot with which a restore begins. None if a restore replays the log from slot 0, in link 1.
+    #: The snapshot with which a restore begins. None if a restore replays the log from slot 0, in manifest 1.
     snapshot: SnapshotRef | None = None
     #: The owner's replicas and registries.
     members: tuple[Contact, ...] = ()
-    #: The estimated cost, in bytes, of reading and replaying the chain up to this link. Its growth makes snapshots due.
+    #: The estimated cost, in bytes, of reading and replaying the chain up to this manifest. Its growth makes snapshots
+    #: due.
     effort_bytes: int = 0
-    #: Whether the slots between the previous link and ``snapshot`` are in no link (Rule A7).
+    #: Whether the slots between the previous manifest and ``snapshot`` are in no manifest (Rule A7).
     follows_gap: bool = False
     #: An encoded segment, or nothing.
     log: bytes = b""
     #: For how long the chain's owners have been writing it, by their monotonic clocks. Release 0.1.0 did not count.
     age_s: float = 0.0
-    #: The stretch in which the previous link has ended, and those that begin in this one. Release 0.1.0 wrote none.
+    #: The stretch in which the previous manifest has ended, and those that begin in this one. Release 0.1.0 wrote none.
     stretches: tuple[Stretch, ...] = ()
-    #: The id of the run that has written link 1. It tells this chain from one that was begun after its deletion.
+    #: The id of the run that has written manifest 1. It tells this chain from one that was begun after its deletion.
     founder: str = ""
     #: In a release: the cluster that is to claim next. Others leave the archive to it for a time.
     successor: Successor | None = None
 
     @property
-    def first_link(self) -> int:
-        """The first link that a restore of this link's state reads."""
-        return 1 if self.snapshot is None else self.snapshot.first_link
+    def first_manifest(self) -> int:
+        """The first manifest that a restore of this manifest's state reads."""
+        return 1 if self.snapshot is None else self.snapshot.first_manifest
 
     def is_stale(self, watched_s: float) -> bool:
-        """Return whether this link no longer shows that its owner is alive, after ``watched_s`` without a newer one.
+        """Return whether the owner counts as dead after ``watched_s`` without a newer manifest.
 
-        The link's wall time plays no part: with a wrong clock on either side, a living owner would lose its archive.
+        The manifest's wall time plays no part: with a wrong clock on either side, a living owner would lose its
+        archive.
         """
         return watched_s >= self.owner.config.archive_takeover_s
 
-    def following(self, kind: LinkKind, owner: RunInfo, wall_ns: int) -> ChainLink:
-        """Return the next link, with the same state as this one and no log."""
-        link = replace(self, number=self.number + 1, kind=kind, owner=owner, wall_ns=wall_ns, members=())
-        return replace(link, follows_gap=False, log=b"", stretches=self.stretches[-1:], successor=None)
+    def following(self, kind: ManifestKind, owner: RunInfo, wall_ns: int) -> Manifest:
+        """Return the next manifest, with the same state as this one and no log."""
+        manifest = replace(self, number=self.number + 1, kind=kind, owner=owner, wall_ns=wall_ns, members=())
+        return replace(manifest, follows_gap=False, log=b"", stretches=self.stretches[-1:], successor=None)
 
-    def with_readings(self, readings: Iterable[ClockReading], *, may_have_stopped: bool = False) -> ChainLink:
-        """Return this link with the ``stretches`` and the ``as_of_ns`` that follow from its readings of the clocks."""
+    def with_readings(self, readings: Iterable[ClockReading], *, may_have_stopped: bool = False) -> Manifest:
+        """Return a copy with the ``stretches`` and the ``as_of_ns`` that follow from these readings of the clocks."""
         stretches = continued(self.stretches, self.number, readings, may_have_stopped=may_have_stopped)
         return replace(self, stretches=stretches, as_of_ns=stretches[-1].end_ns) if stretches else self
 
     def segments(self, origin: str) -> list[Segment]:
-        """Return the log in this link. ``origin`` is the URL that errors name."""
+        """Return the log in this manifest. ``origin`` is the URL that errors name."""
         return list(decode_segments(self.log, origin))
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(ChainLink).decode
+_decode = msgspec.msgpack.Decoder(Manifest).decode
 
 
-def encode_link(link: ChainLink) -> bytes:
-    """Return a link as bytes."""
-    checked = _MAGIC + _encode(link)
+def encode_manifest(manifest: Manifest) -> bytes:
+    """Return a manifest as bytes."""
+    checked = _MAGIC + _encode(manifest)
     return checked + blake2b(checked, digest_size=_CHECKSUM_BYTES).digest()
 
 
-def decode_link(data: bytes, number: int, origin: str) -> ChainLink:
-    """Decode the link with this number. Raises StorageCorrupt, which names ``origin``, unless it is as written."""
+def decode_manifest(data: bytes, number: int, origin: str) -> Manifest:
+    """Decode the manifest with this number. Raises StorageCorrupt, which names ``origin``, unless it is as written."""
     checked, checksum = memoryview(data)[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if not data.startswith(_MAGIC) or blake2b(checked, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         raise StorageCorrupt(f"{origin} is damaged: it does not match its checksum.")
     try:
-        link = _decode(checked[len(_MAGIC) :])
+        manifest = _decode(checked[len(_MAGIC) :])
     except msgspec.MsgspecError as error:
         raise StorageError(f"{origin} is of another format ({error}): use the version that wrote it.") from error
-    if link.number != number:
-        raise StorageCorrupt(f"{origin} is damaged: it holds link {link.number}.")
-    return link
+    if manifest.number != number:
+        raise StorageCorrupt(f"{origin} is damaged: it holds manifest {manifest.number}.")
+    return manifest

@@ -15,8 +15,8 @@ since. So a process that crashes between two steps, or in one, goes on by asking
 date; the put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_ownership.py`` searches all
 states of three clusters for a breach of these rules:
 
-- S1. A claim follows a release, or a link whose owner has been silent and does not answer. Only a recovery may depose
-  a living run, and only its own cluster's.
+- S1. A claim follows a release, or a manifest whose owner has been silent and does not answer. Only a recovery may
+  depose a living run, and only its own cluster's.
 - S2. Each claim has a higher generation than the one before.
 - S3. The ensemble keeps its id, and so its sessions, only if the next run has every call that was acknowledged.
 - S4. Members that have served are removed only when their state is in the bucket.
@@ -39,7 +39,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.archive.manifest import ChainLink, Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.paxos.messages import Role
 
 
@@ -141,10 +141,10 @@ class OwnershipRecord(msgspec.Struct, frozen=True):
     state: OwnershipState | None = None
     run: RunInfo | None = None
     remote_owner: RemoteOwner | None = None
-    #: Where the state of a claiming run comes from, and the number of the link that its claim follows. That number is 0
-    #: if the archive was empty.
+    #: Where the state of a claiming run comes from, and the number of the manifest that its claim follows. That number
+    #: is 0 if the archive was empty.
     source: Source = Source.ARCHIVE
-    after_link: int = 0
+    after_manifest: int = 0
     #: In a recovery, the id of this cluster's run that is replaced.
     deposed: str = ""
     #: The cluster to which it releases the archive.
@@ -184,12 +184,12 @@ class Facts(Protocol):
     """The facts that a cluster can find out. Most take a request, so ``next_step`` reads only those it needs."""
 
     @property
-    def last(self) -> ChainLink | None:
-        """The last link, None if the archive is empty."""
+    def last(self) -> Manifest | None:
+        """The last manifest, None if the archive is empty."""
 
     @property
     def is_silent(self) -> bool:
-        """Whether this cluster has watched ``last`` for its owner's ``archive_takeover_s``, and seen no newer link."""
+        """Whether this cluster has seen no manifest after ``last`` for its owner's ``archive_takeover_s``."""
 
     @property
     def owner_answers(self) -> bool:
@@ -263,9 +263,9 @@ class AskForHandOver(msgspec.Struct, frozen=True):
 
 
 class ClaimAfter(msgspec.Struct, frozen=True):
-    """Give the members their state, write the claim after this link unless it is written, and begin to serve."""
+    """Give the members their state, write the claim after this manifest unless it is written, and begin to serve."""
 
-    after_link: int
+    after_manifest: int
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -296,7 +296,7 @@ def next_step(record: OwnershipRecord, seen: Facts) -> Step:
     if record.state is OwnershipState.GUEST and not _may_own(record, seen):
         return _as_client(record)
     last = seen.last
-    if last is None or last.kind is LinkKind.RELEASE or (seen.is_silent and not seen.owner_answers):
+    if last is None or last.kind is ManifestKind.RELEASE or (seen.is_silent and not seen.owner_answers):
         return _without_owner(record, seen)
     return _beside_owner(record, seen, last)
 
@@ -306,16 +306,16 @@ def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release) -> Owner
     if isinstance(step, Follow):
         return replace(record, remote_owner=step.owner)
     if isinstance(step, ClaimAfter):
-        return replace(record, state=OwnershipState.CLAIMING, remote_owner=None, after_link=step.after_link)
+        return replace(record, state=OwnershipState.CLAIMING, remote_owner=None, after_manifest=step.after_manifest)
     return replace(record, state=OwnershipState.RELEASING, successor=step.successor)
 
 
-def begun(record: OwnershipRecord, step: Begin, run: RunInfo, last: ChainLink | None) -> OwnershipRecord:
+def begun(record: OwnershipRecord, step: Begin, run: RunInfo, last: Manifest | None) -> OwnershipRecord:
     """Return the place of ``run``, which the cluster begins by this step."""
     if step.state is OwnershipState.CLAIMING:
-        after_link = 0 if last is None else last.number
+        after_manifest = 0 if last is None else last.number
         return OwnershipRecord(
-            record.cluster, record.desired, step.state, run, None, step.source, after_link, record.deposed
+            record.cluster, record.desired, step.state, run, None, step.source, after_manifest, record.deposed
         )
     owner = record.remote_owner
     if last and step.secret is Secret.ASKED:
@@ -390,13 +390,13 @@ def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
     return run.ensemble == owner.ensemble and run.generation > owner.generation and keeps_as_long
 
 
-def _is_reserved(record: OwnershipRecord, seen: Facts, release: ChainLink) -> bool:
+def _is_reserved(record: OwnershipRecord, seen: Facts, release: Manifest) -> bool:
     """Return whether a released archive is still to be left to another cluster."""
     is_for_other = release.successor is not None and release.successor.cluster != record.cluster
     return is_for_other and (not seen.is_silent or seen.successor_is_busy)
 
 
-def _await_successor(record: OwnershipRecord, release: ChainLink) -> Follow | Wait:
+def _await_successor(record: OwnershipRecord, release: Manifest) -> Follow | Wait:
     """Have the clients connect to the successor's members already, so that they are served as soon as one leads."""
     successor = release.successor
     if successor is not None and successor.run_id and _shares_clients(record, release.owner):
@@ -411,8 +411,8 @@ def _following(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...
     return None if is_known else Follow(owner)
 
 
-def _is_own(record: OwnershipRecord, link: ChainLink | None) -> bool:
-    return link is not None and record.run is not None and link.owner.run_id == record.run.run_id
+def _is_own(record: OwnershipRecord, manifest: Manifest | None) -> bool:
+    return manifest is not None and record.run is not None and manifest.owner.run_id == record.run.run_id
 
 
 def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
@@ -431,7 +431,7 @@ def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
 
 def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
     last = seen.last
-    if last is not None and _is_own(record, last) and last.kind is LinkKind.RELEASE:
+    if last is not None and _is_own(record, last) and last.kind is ManifestKind.RELEASE:
         return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
     is_succeeded = last is not None and not _is_own(record, last) and _shares_clients(record, last.owner)
     if last is not None and is_succeeded and (step := _following(record, last.owner.run_id, last.members)):
@@ -442,9 +442,9 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
 def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
     last = seen.last
     if _is_own(record, last):
-        return ClaimAfter(record.after_link)
+        return ClaimAfter(record.after_manifest)
     number = 0 if last is None else last.number
-    is_vacant = number == record.after_link or (last is not None and last.owner.run_id == record.deposed)
+    is_vacant = number == record.after_manifest or (last is not None and last.owner.run_id == record.deposed)
     if is_vacant and _may_own(record, seen):
         return ClaimAfter(number)
     return End() if record.desired is DesiredState.RECOVER else _as_client(record)
@@ -454,7 +454,7 @@ def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
     if seen.is_drained:
         return Wait(Reason.VACANCY)
     last = seen.last
-    if last is not None and last.kind is LinkKind.RELEASE:
+    if last is not None and last.kind is ManifestKind.RELEASE:
         if _is_reserved(record, seen, last):
             return Wait(Reason.SUCCESSOR)
     elif last is not None and last.owner.run_id != record.deposed:
@@ -468,7 +468,7 @@ def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
 def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     """Decide for a cluster that finds the archive empty or released, or its owner gone."""
     last, run = seen.last, record.run
-    is_released = last is not None and last.kind is LinkKind.RELEASE
+    is_released = last is not None and last.kind is ManifestKind.RELEASE
     if last is not None and is_released and _is_reserved(record, seen, last):
         return _await_successor(record, last)
     if not _may_own(record, seen):
@@ -488,7 +488,7 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     return Begin(OwnershipState.CLAIMING, ensemble, secret, owner.generation, retention_s)
 
 
-def _beside_owner(record: OwnershipRecord, seen: Facts, last: ChainLink) -> Step:
+def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
     """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
     owner, run = last.owner, record.run
     state = OwnershipState.GUEST if _may_own(record, seen) else OwnershipState.CLIENT

@@ -1,4 +1,4 @@
-"""Find the state that an archive has for a wall time (Rule A9). ``timeline`` has the rules; this reads the links."""
+"""Find the state that an archive has for a wall time (Rule A9). ``timeline`` has the rules; this does the I/O."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from concoord_ray.archive.chain import AT_ONCE, Chain, time_text
-from concoord_ray.archive.manifest import NO_STATE, ChainLink, LinkKind
+from concoord_ray.archive.manifest import NO_STATE, Manifest, ManifestKind
 from concoord_ray.archive.timeline import ClockReading, Stretch, Timeline, continued, readings_in
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.clocks import jump_text
@@ -19,9 +19,9 @@ _OnProgress = Callable[[str, int, int], None]
 
 
 class _Cut(NamedTuple):
-    """A state in the archive: that of ``manifest``, and the slots of the next link's ``segments`` below ``next_slot``."""
+    """A state in the archive: that of ``manifest``, plus the slots below ``next_slot`` in the next one's log."""
 
-    link: ChainLink
+    manifest: Manifest
     segments: list[Segment]
     next_slot: int
 
@@ -32,8 +32,8 @@ def state_at(chain: Chain, wall_ns: int, progress: _OnProgress = lambda *_: None
     Raises ConfigurationError if the archive does not have that time, or a jump of the clock has made it ambiguous.
     Raises StorageCorrupt as ``Chain.state`` does.
     """
-    link, segments, next_slot = _Search(chain, wall_ns, progress).result()
-    return chain.state(link, progress).extended(segments, str(chain)).below(next_slot)
+    manifest, segments, next_slot = _Search(chain, wall_ns, progress).result()
+    return chain.state(manifest, progress).extended(segments, str(chain)).below(next_slot)
 
 
 class _Search:
@@ -42,7 +42,7 @@ class _Search:
     def __init__(self, chain: Chain, wall_ns: int, progress: _OnProgress) -> None:
         self._chain, self._wall_ns, self._progress = chain, wall_ns, progress
         self._first, self._last = chain.first_number(), chain.last_number()
-        #: For each link of release 0.1.0, the last wall time of the stretch in which the link ends.
+        #: For each manifest of release 0.1.0, the last wall time of the stretch in which the manifest ends.
         self._old_ends_ns: dict[int, int] = {}
         self._timeline = Timeline(self._stretches())
 
@@ -53,84 +53,87 @@ class _Search:
         cuts = map(self._cut, timeline.places_of(self._wall_ns))
         if (cut := next(cuts, None)) is None:
             raise self._ambiguous("was wrong at that time, or has skipped it")
-        if any((each.link.owner.ensemble, each.next_slot) != (cut.link.owner.ensemble, cut.next_slot) for each in cuts):
+        if any(
+            (each.manifest.owner.ensemble, each.next_slot) != (cut.manifest.owner.ensemble, cut.next_slot)
+            for each in cuts
+        ):
             raise self._ambiguous("has shown that time more than once")
         return cut
 
     def _stretches(self) -> list[Stretch]:
-        """Collect the stretches from the last link backwards. That takes one request for each stretch."""
+        """Collect the stretches from the last manifest backwards. That takes one request for each stretch."""
         found: list[Stretch] = []
         number = self._last
         while number >= self._first:
-            link = self._find(number)
-            if link is None:  # A restore that needs this link will name it.
+            manifest = self._find(number)
+            if manifest is None:  # A restore that needs this manifest will name it.
                 number -= 1
-            elif not link.stretches:
-                # ``as_of_ns`` was the highest wall time so far, so a later time needs no look at the old links.
-                is_later = bool(found) and self._wall_ns > max(link.as_of_ns, found[0].begin_ns)
+            elif not manifest.stretches:
+                # ``as_of_ns`` was the highest wall time so far, so a later time needs no look at the old manifests.
+                is_later = bool(found) and self._wall_ns > max(manifest.as_of_ns, found[0].begin_ns)
                 return found if is_later else [*self._old_stretches(number), *found]
             else:
                 known = found[0] if found else None
-                found[:0] = [each for each in link.stretches if known is None or not each.is_same(known)]
-                number = min(number - 1, found[0].first_link)
+                found[:0] = [each for each in manifest.stretches if known is None or not each.is_same(known)]
+                number = min(number - 1, found[0].first_manifest)
         return found
 
     def _old_stretches(self, last: int) -> list[Stretch]:
-        """Work out the stretches of the links up to ``last``, which release 0.1.0 has written. That reads them all."""
+        """Compute the stretches up to ``last``, which release 0.1.0 did not write. This reads all manifests."""
         found: list[Stretch] = []
         numbers = range(self._first, last + 1)
         with ThreadPool(AT_ONCE, "concoord-archive") as pool:
             for done in range(0, len(numbers), 4 * AT_ONCE):
                 self._progress("Looking for the time", done, len(numbers))
-                for link in filter(None, pool.map(self._find, numbers[done : done + 4 * AT_ONCE])):
-                    found[-1:] = continued(found, link.number, self._old_readings(link, is_first=not found))
+                for manifest in filter(None, pool.map(self._find, numbers[done : done + 4 * AT_ONCE])):
+                    found[-1:] = continued(found, manifest.number, self._old_readings(manifest, is_first=not found))
                     if found:
-                        self._old_ends_ns[link.number] = found[-1].end_ns
+                        self._old_ends_ns[manifest.number] = found[-1].end_ns
         self._progress("Looking for the time", len(numbers), len(numbers))
         return found
 
-    def _old_readings(self, link: ChainLink, *, is_first: bool) -> list[ClockReading]:
-        readings = [each for segment in link.segments(str(self._chain)) for each in readings_in(segment)]
-        if link.follows_gap and link.snapshot is not None:
-            return [ClockReading(link.snapshot.slot, link.snapshot.wall_ns), *readings]
-        if not readings and link.next_slot != NO_STATE and (is_first or link.kind is LinkKind.CLAIM):
-            return [ClockReading(link.next_slot, link.wall_ns)]
+    def _old_readings(self, manifest: Manifest, *, is_first: bool) -> list[ClockReading]:
+        readings = [each for segment in manifest.segments(str(self._chain)) for each in readings_in(segment)]
+        if manifest.follows_gap and manifest.snapshot is not None:
+            return [ClockReading(manifest.snapshot.slot, manifest.snapshot.wall_ns), *readings]
+        if not readings and manifest.next_slot != NO_STATE and (is_first or manifest.kind is ManifestKind.CLAIM):
+            return [ClockReading(manifest.next_slot, manifest.wall_ns)]
         return readings
 
     def _cut(self, index: int) -> _Cut:
         """Return the state at the wall time, within the stretch that has this index."""
         chain, wall_ns = self._chain, self._wall_ns
         stretch, *later = self._timeline.stretches[index : index + 2]
-        low, high = max(self._first, stretch.first_link), later[0].first_link - 1 if later else self._last
-        link = chain.search(low, high, self._is_early)
-        if link is None and low > self._first:
-            link = chain.read(low - 1)
+        low, high = max(self._first, stretch.first_manifest), later[0].first_manifest - 1 if later else self._last
+        manifest = chain.search(low, high, self._is_early)
+        if manifest is None and low > self._first:
+            manifest = chain.read(low - 1)
         following = None
-        while link is not None and link.number < self._last:
-            following = chain.read(link.number + 1)
+        while manifest is not None and manifest.number < self._last:
+            following = chain.read(manifest.number + 1)
             if following.number > high or not self._is_early(following):
                 break
-            link, following = following, None  # The search has passed over a missing link.
-        if link is None or link.first_link < self._first or link.next_slot == NO_STATE:
+            manifest, following = following, None  # The search has passed over a missing manifest.
+        if manifest is None or manifest.first_manifest < self._first or manifest.next_slot == NO_STATE:
             raise self._too_early()
         if following is not None and following.follows_gap:
             raise ConfigurationError(
-                f"at={time_text(wall_ns)}: {chain} has a gap from {time_text(link.as_of_ns)} to "
+                f"at={time_text(wall_ns)}: {chain} has a gap from {time_text(manifest.as_of_ns)} to "
                 f"{time_text(following.as_of_ns)}, when the log could not be uploaded. Choose a time outside of it."
             )
         segments = [] if following is None else following.segments(str(chain))
-        ends = [segments[-1].next_slot if segments else link.next_slot]
-        ends += (each.first_slot for each in later if segments and each.first_link == link.number + 1)
+        ends = [segments[-1].next_slot if segments else manifest.next_slot]
+        ends += (each.first_slot for each in later if segments and each.first_manifest == manifest.number + 1)
         for segment in segments:
             ends += (slot for slot, at_ns, _ in readings_in(segment) if slot >= stretch.first_slot and at_ns > wall_ns)
-        return _Cut(link, segments, min(ends))
+        return _Cut(manifest, segments, min(ends))
 
-    def _is_early(self, link: ChainLink) -> bool:
-        """Return whether a link ends no later than the wall time, by the clock of the stretch in which it ends."""
-        end_ns = link.stretches[-1].end_ns if link.stretches else self._old_ends_ns.get(link.number, 0)
+    def _is_early(self, manifest: Manifest) -> bool:
+        """Return whether a manifest ends no later than the wall time, by the clock of the stretch in which it ends."""
+        end_ns = manifest.stretches[-1].end_ns if manifest.stretches else self._old_ends_ns.get(manifest.number, 0)
         return end_ns <= self._wall_ns
 
-    def _find(self, number: int) -> ChainLink | None:
+    def _find(self, number: int) -> Manifest | None:
         with suppress(StorageCorrupt):
             return self._chain.find(number)
         return None

@@ -32,8 +32,8 @@ _MILLISECOND_NS = 10**6
 class Stretch(msgspec.Struct):
     """A part of the log in which wall time has neither jumped nor gone on without the ensemble."""
 
-    #: The link in which the stretch begins, and its first slot.
-    first_link: int
+    #: The manifest in which the stretch begins, and its first slot.
+    first_manifest: int = msgspec.field(name="first_link")
     first_slot: int
     #: Its first and last wall time.
     begin_ns: int
@@ -44,8 +44,12 @@ class Stretch(msgspec.Struct):
     jump_ns: int = 0
 
     def is_same(self, other: Stretch) -> bool:
-        """Return whether both are the same stretch, which a later link may have prolonged."""
-        return (self.first_link, self.first_slot, self.begin_ns) == (other.first_link, other.first_slot, other.begin_ns)
+        """Return whether both are the same stretch, which a later manifest may have prolonged."""
+        return (self.first_manifest, self.first_slot, self.begin_ns) == (
+            other.first_manifest,
+            other.first_slot,
+            other.begin_ns,
+        )
 
 
 class ClockReading(NamedTuple):
@@ -63,25 +67,25 @@ def readings_in(segment: Segment) -> list[ClockReading]:
 
 
 def continued(
-    before: Sequence[Stretch], link: int, readings: Iterable[ClockReading], *, may_have_stopped: bool = False
+    before: Sequence[Stretch], manifest: int, readings: Iterable[ClockReading], *, may_have_stopped: bool = False
 ) -> tuple[Stretch, ...]:
     """Return the last stretch of ``before`` as these readings prolong it, and the stretches that they begin.
 
-    ``manifest`` is the number of the link that has the readings. With ``may_have_stopped``, wall time that has run
+    ``manifest`` is the number of the manifest that has the readings. With ``may_have_stopped``, wall time that has run
     ahead of ensemble time is put down to a stop, and not to a jump.
     """
     found = [copy(each) for each in before[-1:]]
     for slot, wall_ns, time_ns in readings:
         offset_ns = None if time_ns is None else wall_ns - time_ns
         if not found or offset_ns is None:
-            found.append(Stretch(link, slot, wall_ns, wall_ns, offset_ns))
+            found.append(Stretch(manifest, slot, wall_ns, wall_ns, offset_ns))
             continue
         last = found[-1]
         jump_ns = wall_ns - last.end_ns if last.offset_ns is None else offset_ns - last.offset_ns
         if -SKEW_NS <= jump_ns <= SKEW_NS:
             last.end_ns, last.offset_ns = max(last.end_ns, wall_ns), offset_ns
         elif last.offset_ns is None:
-            found.append(Stretch(link, slot, wall_ns, wall_ns, offset_ns))
+            found.append(Stretch(manifest, slot, wall_ns, wall_ns, offset_ns))
         else:
             # The jump was at some moment since the last reading. No slot is from that period, so both stretches get it.
             begin_ns, end_ns = last.end_ns + jump_ns, wall_ns - jump_ns
@@ -91,7 +95,7 @@ def continued(
                 begin_ns, end_ns = max(begin_ns, last.end_ns), min(end_ns, wall_ns)
             begin_ns, last.end_ns = min(begin_ns, wall_ns), max(end_ns, last.end_ns)
             is_stop = may_have_stopped and jump_ns > 0
-            found.append(Stretch(link, slot, begin_ns, wall_ns, offset_ns, 0 if is_stop else jump_ns))
+            found.append(Stretch(manifest, slot, begin_ns, wall_ns, offset_ns, 0 if is_stop else jump_ns))
     return tuple(found)
 
 

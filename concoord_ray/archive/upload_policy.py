@@ -12,7 +12,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from concoord_ray.archive.manifest import NO_STATE, ChainLink, Contact, LinkKind, RunInfo, SnapshotRef, Successor
+from concoord_ray.archive.manifest import NO_STATE, Contact, Manifest, ManifestKind, RunInfo, SnapshotRef, Successor
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER, Learner
@@ -20,7 +20,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 
-#: The time between links while the log grows, and before a request that has failed is repeated.
+#: The time between manifests while the log grows, and before a request that has failed is repeated.
 _INTERVAL_S = 1.0
 _UPLOAD_RETRY_S = 3.0
 #: The waits after consecutive failed uploads, as multiples of ``_UPLOAD_RETRY_S``. They grow because the leader takes a
@@ -28,12 +28,13 @@ _UPLOAD_RETRY_S = 3.0
 _UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
 #: The minimum time between two snapshots, if the second is due only because the log has grown.
 _SNAPSHOT_INTERVAL_S = 10.0
-#: A link has about this much of the log at most. If more is waiting, the next link follows at once.
-_LINK_BYTES = 16 << 20
-#: Replaces ``_LINK_BYTES`` after a failure. Building a full link for each attempt would delay calls during an outage.
+#: A manifest has about this much of the log at most. If more is waiting, the next manifest follows at once.
+_MANIFEST_BYTES = 16 << 20
+#: Replaces ``_MANIFEST_BYTES`` after a failure. Building a full manifest for each attempt would delay calls during an
+#: outage.
 _RETRY_BYTES = 64 << 10
-#: For a small state, a snapshot is due after this many slots or this many links, even if they are nearly empty.
-_SLOTS, _LINKS = 16384, 512
+#: For a small state, a snapshot is due after this many slots or this many manifests, even if they are nearly empty.
+_SLOTS, _MANIFESTS = 16384, 512
 #: The log that is kept for the archive is at most ``max_log_bytes`` divided by this number.
 _PART_OF_FULL_LOG = 4
 _SIGNS_OF_LIFE = 3
@@ -53,14 +54,14 @@ class _Stage(enum.Enum):
 
 
 class ChainWriter:
-    """Decides which links and snapshots one replica writes to the archive. Only the leader writes."""
+    """Decides which manifests and snapshots one replica writes to the archive. Only the leader writes."""
 
     def __init__(self, run: RunInfo, config: Config) -> None:
-        #: The last link that this leader knows of; None until it has read the end of the chain.
-        self.last: ChainLink | None = None
+        #: The last manifest that this leader knows of; None until it has read the end of the chain.
+        self.last: Manifest | None = None
         #: A snapshot is due until the archive has one that has reached this slot.
         self.wanted_slot = 0
-        #: Whether this leadership has written a link.
+        #: Whether this leadership has written a manifest.
         self.has_written = False
         #: Whether the run had stopped serving before this writer found that it was over.
         self.has_stopped = False
@@ -76,16 +77,17 @@ class ChainWriter:
         self.checked_slot, self.flushed_slot = NO_STATE, 0
         self._run = run
         self._config = config
-        #: The highest link that is known to be missing, or whose snapshot is. A restore has to begin after that link.
-        self._missing_link = 0
+        #: The highest manifest that is known to be missing, or whose snapshot is. A restore has to begin after that
+        #: manifest.
+        self._missing_manifest = 0
         self._checked_at_s = -math.inf
         self._has_check_failed = False
         self._has_failed = False
-        #: Whether the last link was too small for all that was waiting.
+        #: Whether the last manifest was too small for all that was waiting.
         self._has_more = False
         self._written_at_s = self._upload_failed_at_s = -math.inf
         self._failed_uploads = 0
-        #: The next snapshot, until a link names it.
+        #: The next snapshot, until a manifest names it.
         self._coming: SnapshotRef | None = None
         self._stage = _Stage.NONE
         #: The size of the log between two slots, as (first slot, next slot, bytes).
@@ -99,8 +101,8 @@ class ChainWriter:
     # Ownership.
 
     @property
-    def successor(self) -> ChainLink | None:
-        """A link of the run that has taken the archive over, if this writer has seen one (Rule A2)."""
+    def successor(self) -> Manifest | None:
+        """A manifest of the run that has taken the archive over, if this writer has seen one (Rule A2)."""
         return self.last if self.last is not None and self.last.owner.run_id != self._run.run_id else None
 
     @property
@@ -117,7 +119,7 @@ class ChainWriter:
                 and other.owner.ensemble == self._run.ensemble
                 and other.owner.data_name != self._run.data_name
             )
-        return self.last is not None and self.last.kind is LinkKind.RELEASE
+        return self.last is not None and self.last.kind is ManifestKind.RELEASE
 
     @property
     def is_over(self) -> bool:
@@ -132,8 +134,8 @@ class ChainWriter:
 
     @property
     def is_whole(self) -> bool:
-        """Whether nothing that a restore of the last link needs is known to be missing."""
-        return self.last is None or self.last.first_link > self._missing_link
+        """Whether nothing that a restore of the last manifest needs is known to be missing."""
+        return self.last is None or self.last.first_manifest > self._missing_manifest
 
     def follow(self, applied_slot: int) -> None:
         """Forget the end of the chain, because another replica may lead and write."""
@@ -145,22 +147,22 @@ class ChainWriter:
             self._coming, self._stage = None, _Stage.NONE
 
     def may_end(self, replica: Replica, now_s: float) -> bool:
-        """Return whether a leader that was asked to end the run stops serving after its next link.
+        """Return whether a leader that was asked to end the run stops serving after its next manifest.
 
         It goes on serving for as long as the last snapshot would have to wait: for another snapshot, for a change of
-        view, or for a bucket that takes no link. Callers would only wait longer otherwise.
+        view, or for a bucket that takes no manifest. Callers would only wait longer otherwise.
         """
         is_free = self._stage in (_Stage.NONE, _Stage.UPLOADED) and not replica.is_ending
         return self.is_asked_to_end and is_free and replica.may_change_view(now_s)
 
-    # Links.
+    # Manifests.
 
     def may_look(self, now_s: float) -> bool:
         """Return whether to read the end of the chain from the bucket now."""
         return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
 
-    def is_link_due(self, replica: Replica, now_s: float) -> bool:
-        """Return whether to write a link now."""
+    def is_manifest_due(self, replica: Replica, now_s: float) -> bool:
+        """Return whether to write a manifest now."""
         last, since_s = self.last, now_s - self._written_at_s
         if last is None or self.is_over:
             return False
@@ -176,48 +178,48 @@ class ChainWriter:
         has_news = self._continues(replica.learner) and applied_slot > last.next_slot
         return (since_s >= _INTERVAL_S or self._has_more) and (has_news or uploaded is not None)
 
-    def next_link(
+    def next_manifest(
         self, replica: Replica, members: tuple[Contact, ...], now_s: float, wall_ns: int, time_ns: int
-    ) -> tuple[ChainLink, Segment | None]:
-        """Return the next link to write, and the segment of the log that goes into it, if any.
+    ) -> tuple[Manifest, Segment | None]:
+        """Return the next manifest to write, and the segment of the log that goes into it, if any.
 
         The segment has only executed slots, since no client has had a reply from a later slot. ``time_ns`` is the
         ensemble time that goes with ``wall_ns``.
         """
         last, log, applied_slot = self.last, replica.learner, replica.truncation.applied_slot
         assert last is not None
-        link, readings = last.following(LinkKind.LOG, self._run, wall_ns), []
+        manifest, readings = last.following(ManifestKind.LOG, self._run, wall_ns), []
         new, continues = self._uploaded(replica), self._continues(log)
         if new is not None and not continues and new.slot >= last.next_slot:
-            link = replace(link, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
+            manifest = replace(manifest, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
             readings.append(ClockReading(new.slot, new.wall_ns))
             continues = new.slot >= log.first_slot
-        page = log.page(link.next_slot, _RETRY_BYTES if self._has_failed else _LINK_BYTES) if continues else []
+        page = log.page(manifest.next_slot, _RETRY_BYTES if self._has_failed else _MANIFEST_BYTES) if continues else []
         values = tuple([each.value for each in page if each.slot < applied_slot])
-        segment = Segment(self._run.ensemble, link.next_slot, values)
+        segment = Segment(self._run.ensemble, manifest.next_slot, values)
         readings += readings_in(segment)
         if continues and segment.next_slot >= max(applied_slot, replica.leader.next_slot):  # No older stamp is to come.
             readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
         if self.has_written and (last.as_of_ns == last.wall_ns or last.next_slot > replica.leader.adopted_below):
             self.may_have_stopped = False  # The chain has a reading of this leader's clocks.
-        link = link.with_readings(readings, may_have_stopped=self.may_have_stopped)
+        manifest = manifest.with_readings(readings, may_have_stopped=self.may_have_stopped)
         least_bytes = self._config.snapshot_log_bytes
         effort_bytes = sum(map(len, segment.values)) + len(segment.values) * (least_bytes // _SLOTS)
-        effort_bytes += last.effort_bytes + least_bytes // _LINKS
-        link = replace(link, next_slot=segment.next_slot, effort_bytes=effort_bytes, members=members)
-        link = replace(link, age_s=self._age_s(last, now_s))
-        if new is not None and new.slot <= link.next_slot:
-            link = replace(link, snapshot=new)
-        if _has_all(replica, link) and (self.is_whole or link.snapshot is new):
-            link = replace(link, kind=LinkKind.RELEASE, successor=self.hands_over_to)
-        self._written_at_s, self._has_more = now_s, bool(segment.values) and link.next_slot < applied_slot
-        return link, segment if segment.values else None
+        effort_bytes += last.effort_bytes + least_bytes // _MANIFESTS
+        manifest = replace(manifest, next_slot=segment.next_slot, effort_bytes=effort_bytes, members=members)
+        manifest = replace(manifest, age_s=self._age_s(last, now_s))
+        if new is not None and new.slot <= manifest.next_slot:
+            manifest = replace(manifest, snapshot=new)
+        if _has_all(replica, manifest) and (self.is_whole or manifest.snapshot is new):
+            manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
+        self._written_at_s, self._has_more = now_s, bool(segment.values) and manifest.next_slot < applied_slot
+        return manifest, segment if segment.values else None
 
-    def found(self, last: ChainLink, *, is_whole: bool, was_writing: bool) -> None:
-        """Record the end of the chain, as found by reading it or by an attempt to write a link."""
+    def found(self, last: Manifest, *, is_whole: bool, was_writing: bool) -> None:
+        """Record the end of the chain, as found by reading it or by an attempt to write a manifest."""
         self.last, self._has_failed = last, False
         if not is_whole:
-            self._missing_link = max(self._missing_link, last.first_link)
+            self._missing_manifest = max(self._missing_manifest, last.first_manifest)
         self.has_written |= was_writing and self.successor is None
         if was_writing and not self.is_over and self._failed_uploads < _HOPEFUL_UPLOADS:
             self.progress_at_s = max(self._written_at_s, self.progress_at_s or 0.0)
@@ -226,11 +228,11 @@ class ChainWriter:
         self._drop_if_superseded()
 
     def failed(self, now_s: float) -> None:
-        """Record that reading the chain's end, or writing a link, has failed. A failed write may have taken effect."""
+        """Record that a read of the chain's end or a write has failed. A failed write may have taken effect."""
         self._has_failed, self._written_at_s = True, now_s
 
-    def _age_s(self, last: ChainLink, now_s: float) -> float:
-        """Return the chain's age. The time between the last leader's last link and this leadership is not counted."""
+    def _age_s(self, last: Manifest, now_s: float) -> float:
+        """Return the chain's age, not counting the time between the previous leader's last write and this leader."""
         if self._born_at_s is None or now_s - self._born_at_s < last.age_s:
             self._born_at_s = now_s - last.age_s
         return max(last.age_s, now_s - self._born_at_s)
@@ -245,7 +247,7 @@ class ChainWriter:
     # Checks (Rule A8).
 
     def is_check_due(self, now_s: float) -> bool:
-        """Return whether to check now that all that a restore of the last link needs is there."""
+        """Return whether to check now that all that a restore of the last manifest needs is there."""
         since_s = now_s - self._checked_at_s
         if self.next_slot == NO_STATE or not self.has_written:
             return False
@@ -253,13 +255,13 @@ class ChainWriter:
             return since_s >= _INTERVAL_S
         return since_s >= _CHECK_INTERVAL_S or self.checked_slot < self.flushed_slot <= self.next_slot
 
-    def checked(self, link: ChainLink, missing: Collection[int] | None, now_s: float) -> None:
-        """Record the check of ``manifest``: the numbers of the links that are missing, or None if the check has failed."""
+    def checked(self, manifest: Manifest, missing: Collection[int] | None, now_s: float) -> None:
+        """Record the check of ``manifest``: the numbers of the missing manifests, or None if the check has failed."""
         self._checked_at_s, self._has_check_failed = now_s, missing is None
         if missing:
-            self._missing_link = max(self._missing_link, *missing)
+            self._missing_manifest = max(self._missing_manifest, *missing)
         elif missing is not None:
-            self.checked_slot = link.next_slot
+            self.checked_slot = manifest.next_slot
 
     # Snapshots.
 
@@ -300,7 +302,7 @@ class ChainWriter:
         return self._coming
 
     def uploaded(self, now_s: float, *, has_failed: bool) -> None:
-        """Record the end of an upload. If it has succeeded, a link may name the snapshot (Rule A5)."""
+        """Record the end of an upload. If it has succeeded, a manifest may name the snapshot (Rule A5)."""
         self._stage = _Stage.UPLOADED
         self._failed_uploads = self._failed_uploads + 1 if has_failed else 0
         if has_failed:
@@ -317,10 +319,15 @@ class ChainWriter:
         return coming if coming is not None and coming.slot <= replica.truncation.applied_slot else None
 
     def _drop_if_superseded(self) -> None:
-        """Forget the uploaded snapshot once the last link names it, or names a newer one from another leader."""
+        """Forget the uploaded snapshot once the last manifest names it, or names a newer one from another leader."""
         coming, named = self._coming, self.last and self.last.snapshot
         is_uploaded = self._stage is _Stage.UPLOADED
-        if is_uploaded and coming and named and (coming.first_link <= named.first_link or coming.slot < named.slot):
+        if (
+            is_uploaded
+            and coming
+            and named
+            and (coming.first_manifest <= named.first_manifest or coming.slot < named.slot)
+        ):
             self._coming, self._stage = None, _Stage.NONE
 
     # The replica's log.
@@ -352,7 +359,7 @@ class ChainWriter:
         return batch.stamp_ns if value and (batch := decode_outline(value)).wall_ns else None
 
 
-def _has_all(replica: Replica, link: ChainLink) -> bool:
+def _has_all(replica: Replica, manifest: Manifest) -> bool:
     """Return whether the snapshot that ``manifest`` names holds the final state of the run (Rule A4)."""
-    snapshot, view = link.snapshot, replica.view
-    return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == link.next_slot
+    snapshot, view = manifest.snapshot, replica.view
+    return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == manifest.next_slot

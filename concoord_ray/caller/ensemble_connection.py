@@ -1,14 +1,14 @@
-"""Connect this process to ensembles. An attachment is the client for one ensemble, and the gateway of this node.
+"""Connect this process to ensembles. A connection is the client for one ensemble, and the gateway of this node.
 
-An attachment is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
-an attachment never outlives the connection to its cluster.
+A connection is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
+a connection never outlives the connection to its cluster.
 
 After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
 (``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
 ensemble itself knows of the loss, so it gets that error only if it goes on to use an old handle.
 
 A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
-child makes new attachments, with new sessions, from the addresses that its parent knew. For that the parent attaches,
+child makes new connections, with new sessions, from the addresses that its parent knew. For that the parent attaches,
 just before the fork, to the ensembles of its handles. Direct calls work in the child, and ``.remote()`` is refused.
 
 A child that ``multiprocessing`` starts by ``spawn`` or ``forkserver`` gets only the address of its parent's cluster. At
@@ -71,13 +71,13 @@ _IN_CHILD = (
 )
 
 
-class Attachment:
+class EnsembleConnection:
     """This process's connection to one ensemble."""
 
     #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
     #: function to run when the call has ended.
     make_ref: Callable[[calls.PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
-    #: The ids of other ensembles of this lineage whose handles this process has used with this attachment.
+    #: The ids of other ensembles of this lineage whose handles this process has used with this connection.
     relatives: frozenset[str] = frozenset()
     #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
     stopped_here = ""
@@ -85,7 +85,7 @@ class Attachment:
     def __init__(self, plan: Plan, worker_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
         """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
         self.plan = plan
-        #: Returns whether the connection to Ray on which this attachment was made is still open.
+        #: Returns whether the connection to Ray on which this connection was made is still open.
         self._is_connected = connection_check()
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = bool(inherited_node_id)
@@ -118,11 +118,11 @@ class Attachment:
             self._start_gateway()
 
     def is_usable(self) -> bool:
-        """Return whether this attachment can still carry calls."""
+        """Return whether this connection can still carry calls."""
         return not self.client.is_closed and self._is_connected()
 
     def is_for(self, ensemble: str | None) -> bool:
-        """Return whether this attachment is known to serve the handles of an ensemble. None stands for any."""
+        """Return whether this connection is known to serve the handles of an ensemble. None stands for any."""
         return ensemble is None or ensemble == self.plan.ensemble or ensemble in self.relatives
 
     def adopt(self, ensemble: str | None) -> None:
@@ -209,15 +209,15 @@ class _OwnDiscovery(RayDiscovery):
         return await super().registries() if ray_worker_id() == self._worker_id else {}
 
 
-_attachments: dict[str, Attachment] = {}
+_connections: dict[str, EnsembleConnection] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
 #: The names of the ensembles of which this process has had a handle.
 handled: set[str] = set()
-#: In a forked child: the plan, directory and node id of each of the parent's attachments.
+#: In a forked child: the plan, directory and node id of each of the parent's connections.
 _inherited: dict[str, tuple[Plan, Directory, str]] = {}
-#: In a forked child: the parent's attachments, referenced here so that they are never finalized.
-_parents: list[Attachment] = []
+#: In a forked child: the parent's connections, referenced here so that they are never finalized.
+_parents: list[EnsembleConnection] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
 _lock = threading.RLock()
 
@@ -225,11 +225,11 @@ _lock = threading.RLock()
 class StandIn(Protocol):
     """The ensembles of a ``testing.local()`` block, which take the place of those on Ray."""
 
-    #: The attachments to the ensembles that are running, by name.
-    running: dict[str, Attachment]
+    #: The connections to the ensembles that are running, by name.
+    running: dict[str, EnsembleConnection]
 
-    def start(self, name: str, settings: Mapping[str, Any]) -> Attachment:
-        """Return the attachment to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
+    def start(self, name: str, settings: Mapping[str, Any]) -> EnsembleConnection:
+        """Return the connection to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
 
     def stop(self, name: str) -> None:
         """Stop an ensemble, if it is running."""
@@ -241,7 +241,7 @@ _stand_ins: list[StandIn] = []
 
 @contextlib.contextmanager
 def standing_in(ensembles: StandIn) -> Iterator[None]:
-    """Make ``find_attachment`` look for every ensemble among ``ensembles``, within the ``with`` block."""
+    """Make ``find_connection`` look for every ensemble among ``ensembles``, within the ``with`` block."""
     _stand_ins.append(ensembles)
     try:
         yield
@@ -263,27 +263,27 @@ def check_has_members(what: str) -> None:
         )
 
 
-def attachments() -> list[Attachment]:
-    """Return all attachments of this process."""
-    return [*_attachments.values(), *(each for block in _stand_ins for each in block.running.copy().values())]
+def connections() -> list[EnsembleConnection]:
+    """Return all connections of this process."""
+    return [*_connections.values(), *(each for block in _stand_ins for each in block.running.copy().values())]
 
 
-def find_attachment(name: str, ensemble: str | None = None, clients_id: str | None = None) -> Attachment | None:
-    """Return the attachment to the ensemble called ``name``, made if needed; None if there is no such ensemble.
+def find_connection(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection | None:
+    """Return the connection to the ensemble called ``name``, made if needed; None if there is no such ensemble.
 
-    A known attachment to this ``ensemble`` and ``clients_id`` is returned without asking GCS. Otherwise the result is
+    A known connection to this ``ensemble`` and ``clients_id`` is returned without asking GCS. Otherwise the result is
     for the ensemble that has the name now.
     """
     if _stand_ins:
         return _stand_ins[-1].start(name, {})
-    known = _attachments.get(name)
+    known = _connections.get(name)
     if known is not None and known.is_usable() and _is_meant(known, ensemble, clients_id):
         return known
     worker_id = ray_worker_id() or _join_parent()
     if not worker_id:
         return None
     with _lock:
-        known = _attachments.get(name)
+        known = _connections.get(name)
         is_usable = known is not None and known.is_usable()
         if known is not None and is_usable and _is_meant(known, ensemble, clients_id):
             return known
@@ -301,17 +301,17 @@ def find_attachment(name: str, ensemble: str | None = None, clients_id: str | No
             known.client.on_loop(known.client.tracker.gone, plan.ensemble)
         elif known is not None:
             known.client.close()
-        made = Attachment(plan, worker_id, directory, node_id)
+        made = EnsembleConnection(plan, worker_id, directory, node_id)
         if known is not None:
             old = known.client.tracker  # If this process has closed it, it has given up its session.
             made.client.tracker.succeed(old.last_used, old.left_session if is_usable or old.is_gone else OWN)
         made.stopped_here = _stopped_here.pop(name, "")
         made.adopt(ensemble)
-        _attachments[name] = made
+        _connections[name] = made
         return made
 
 
-def _is_meant(known: Attachment, ensemble: str | None, clients_id: str | None) -> bool:
+def _is_meant(known: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
     return known.is_for(ensemble) and clients_id in (None, known.plan.clients_id)
 
 
@@ -338,9 +338,9 @@ def _node_id() -> str:
     return str(ray.get_runtime_context().get_node_id())
 
 
-def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> Attachment:
-    """Return the attachment to an ensemble. Raises ConfigurationError if there is none."""
-    found = _attachments.get(name)
+def connection_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection:
+    """Return the connection to an ensemble. Raises ConfigurationError if there is none."""
+    found = _connections.get(name)
     if (
         found is not None
         and (found.plan.ensemble == ensemble or ensemble in found.relatives)
@@ -349,7 +349,7 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
         and found.is_usable()
     ):
         return found  # The case of every call.
-    found = find_attachment(name, ensemble, clients_id)
+    found = find_connection(name, ensemble, clients_id)
     if found is None:
         if not ray.is_initialized():
             raise ConfigurationError(
@@ -357,7 +357,7 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
                 "program has started, call ray.init('auto')."
             )
         if gcs.find_record(name).is_ending:
-            if (known := _attachments.get(name)) is not None and known.client.tracker.is_recovered:
+            if (known := _connections.get(name)) is not None and known.client.tracker.is_recovered:
                 raise known.client.tracker.closed_error(may_have_run=False)
             raise ConfigurationError(
                 f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
@@ -371,23 +371,23 @@ def attachment_to(name: str, ensemble: str | None = None, clients_id: str | None
 
 def ask(
     name: str, question: Command, *, readonly: bool = True, timeout_s: float | None = None
-) -> tuple[Attachment, Any]:
-    """Send a command to the ensemble called ``name``. Return the ``Attachment`` that was used, and the result.
+) -> tuple[EnsembleConnection, Any]:
+    """Send a command to the ensemble called ``name``. Return the ``EnsembleConnection`` that was used, and the result.
 
     If the ensemble that this process was attached to is gone, the command goes to the ensemble that has the name now.
     """
     while True:
-        attachment = attachment_to(name)
+        connection = connection_to(name)
         try:
-            return attachment, attachment.client.call(question, readonly=readonly, timeout_s=timeout_s)
+            return connection, connection.client.call(question, readonly=readonly, timeout_s=timeout_s)
         except (NoSuchObject, QuorumLost):
-            if not attachment.client.is_gone or _stand_ins:
+            if not connection.client.is_gone or _stand_ins:
                 raise
 
 
-def ask_any(names: tuple[str, ...], question: Command) -> tuple[Attachment, Any]:
+def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnection, Any]:
     """Like ``ask``, for a read that any of several ensembles can answer. Those that are connected are asked first."""
-    connected = {each.plan.name for each in attachments()}
+    connected = {each.plan.name for each in connections()}
     for timeout_s, name in product(_ASK_NEXT_S if names[1:] else (), sorted(names, key=lambda n: n not in connected)):
         with contextlib.suppress(CallTimeout, ConfigurationError, OutcomeUnknown, QuorumLost):
             return ask(name, question, timeout_s=timeout_s)
@@ -401,7 +401,7 @@ def detach(name: str, following: str = "") -> None:
     ``following`` replaces it.
     """
     with _lock:
-        known = _attachments.pop(name, None)
+        known = _connections.pop(name, None)
         if known is not None and known.client.tracker.last_used:
             _stopped_here[name] = known.client.tracker.last_used
     if known is not None:
@@ -411,8 +411,8 @@ def detach(name: str, following: str = "") -> None:
 
 
 def _detach_all() -> None:
-    while _attachments:
-        _attachments.popitem()[1].client.close()
+    while _connections:
+        _connections.popitem()[1].client.close()
 
 
 class _ClusterAddress:
@@ -443,23 +443,23 @@ def _attach_for_child() -> None:
     runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
     for name in () if runs_program or _stand_ins or is_forked() or not ray_worker_id() else handled.copy():
         try:
-            if (found := find_attachment(name)) is not None and not found.client.directory.members:
+            if (found := find_connection(name)) is not None and not found.client.directory.members:
                 found.client.wait_until_open(found.plan.config.quorum_timeout_s)
         except ConcoordError as error:
             logger.warning("a forked child will not reach %r: %s", name, error)
 
 
 def _forget_in_child() -> None:
-    """Drop the parent's attachments in a forked child: their threads do not run here."""
+    """Drop the parent's connections in a forked child: their threads do not run here."""
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
-    for name, attachment in _attachments.items():
-        _inherited[name] = (attachment.plan, attachment.client.directory, attachment.node_id)
-        _parents.append(attachment)
-        for descriptor in attachment.client.descriptors():
+    for name, connection in _connections.items():
+        _inherited[name] = (connection.plan, connection.client.directory, connection.node_id)
+        _parents.append(connection)
+        for descriptor in connection.client.descriptors():
             with contextlib.suppress(OSError):
                 os.close(descriptor)
-    _attachments.clear()
+    _connections.clear()
 
 
 def name_callers() -> None:

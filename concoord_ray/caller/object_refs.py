@@ -23,7 +23,7 @@ from typing import Any, cast
 import msgspec
 import ray
 
-from concoord_ray.caller.ensemble_connection import Attachment
+from concoord_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.caller.reference_counting import token_for
 from concoord_ray.client.calls import (
     GIVES_BACK,
@@ -68,7 +68,7 @@ WithValues = Callable[[list[Any]], tuple[list[Any], "CallKey | None"]]
 
 
 def start_for_ref(
-    attachment: Attachment,
+    connection: EnsembleConnection,
     call: PendingCall,
     arguments: Sequence[ray.ObjectRef[Any]],
     handles: list[Any],
@@ -78,33 +78,33 @@ def start_for_ref(
 
     ``handles`` are the handles that the call uses. They keep their objects alive until the ref has resolved.
     """
-    client = attachment.client
+    client = connection.client
     window = client.windows[call.flags & PARKS]
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
-    needs_gateway = _method_of(call) in attachment.needs_gateway
+    needs_gateway = _method_of(call) in connection.needs_gateway
 
     def finished() -> None:
         window.leave(call)
         handles.clear()
 
-    attachment.check_has_ray()
+    connection.check_has_ray()
     client.check_open()
     window.wait(call)
     try:
         window.enter(call)
-        made = None if attachment.make_ref is None else attachment.make_ref(call, finished)
+        made = None if connection.make_ref is None else connection.make_ref(call, finished)
         if arguments:
             _begin_with_values(client, call, arguments, handles, prepare)
         elif made is not None:
             client.begin(call)
-        elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and attachment.own_refs is not None:
-            return _by_driver(attachment, attachment.own_refs, call, finished)
-        elif client.run_briefly(call, wait_s) and _is_simple(call) and attachment.own_refs is not None:
-            ref = attachment.own_refs.ready(_value_of(call))
+        elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
+            return _by_driver(connection, connection.own_refs, call, finished)
+        elif client.run_briefly(call, wait_s) and _is_simple(call) and connection.own_refs is not None:
+            ref = connection.own_refs.ready(_value_of(call))
             finished()
             call.is_taken = True
             return ref
-        return _by_gateway(attachment, call, finished) if made is None else made
+        return _by_gateway(connection, call, finished) if made is None else made
     except BaseException:
         # A release with refs among its arguments is not cancelled: it starts once those refs resolve.
         if not (arguments and call.flags & GIVES_BACK):
@@ -139,15 +139,15 @@ def _method_of(call: PendingCall) -> str:
 
 
 def _by_driver(
-    attachment: Attachment, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
+    connection: EnsembleConnection, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    client = attachment.client
+    client = connection.client
     ref = own_refs.new()
     key = ref.binary()
 
     def store() -> None:
         try:
-            gateway = attachment.gateway()
+            gateway = connection.gateway()
         except Exception as error:  # Any error of Ray too. The ref must resolve all the same.
             logger.info("a result of %s is not put into the object store: %s", _method_of(call), error)
             gateway = None
@@ -158,7 +158,7 @@ def _by_driver(
 
     def ended(call: PendingCall) -> None:
         if not _is_simple(call):
-            attachment.needs_gateway.add(_method_of(call))
+            connection.needs_gateway.add(_method_of(call))
             client.off_loop(store)
             return
         finished()
@@ -172,9 +172,9 @@ def _by_driver(
     return ref
 
 
-def _by_gateway(attachment: Attachment, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    client, tracker, own_refs = attachment.client, attachment.client.tracker, attachment.own_refs
-    gateway = attachment.gateway()
+def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
+    client, tracker, own_refs = connection.client, connection.client.tracker, connection.own_refs
+    gateway = connection.gateway()
     ref: ray.ObjectRef[Any] = gateway.collect.remote()
     key = ref.task_id().hex()
 

@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from concoord_ray.caller.ensemble_connection import Attachment, attachments
+from concoord_ray.caller.ensemble_connection import EnsembleConnection, connections
 from concoord_ray.client.calls import GIVES_BACK, PausingTimeout, PendingCall
 from concoord_ray.client.client import Client, Finalizer
 from concoord_ray.errors import QuorumLost
@@ -107,7 +107,7 @@ class CountedReference:
             elif self._registration is not None and isinstance(self._registration.ending, Reply):
                 self._received_token = None
 
-    def passed_on(self, attachment: Callable[[], Attachment]) -> CountedReference | None:
+    def passed_on(self, connection: Callable[[], EnsembleConnection]) -> CountedReference | None:
         """Return the reference to put into a pickle of the handle, or None if the object is kept until it is deleted.
 
         Waits until the ensemble has recorded that the handle is being passed on. Raises QuorumLost if there is no
@@ -118,7 +118,7 @@ class CountedReference:
         is_counted = counts_references()
         if not self._is_permanent and (self._sent_token is None or not is_counted):
             with ThreadPool(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
-                client = other_thread.submit(attachment).result().client
+                client = other_thread.submit(connection).result().client
             with self._lock:
                 if self._sent_token is None or not is_counted:
                     self._prepare_to_send(client, is_counted=is_counted)
@@ -199,8 +199,8 @@ def _keep_for_child() -> None:
     explicitly.
     """
     handle_refs = tuple(counted_ref._handle_ref for counted_ref in tuple(_counted_refs))
-    for attachment in attachments() if handle_refs else ():
-        client = attachment.client
+    for connection in connections() if handle_refs else ():
+        client = connection.client
         if not _is_confirmed(client, _keep(client, Keeping.FOR_GOOD, handle_refs), client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)
 

@@ -50,7 +50,7 @@ from concoord_ray.api.decorator import replicated
 from concoord_ray.api.ensemble import shutdown
 from concoord_ray.api.health import gather_status
 from concoord_ray.api.resizing import resize
-from concoord_ray.caller.ensemble_connection import Attachment, ask, attachment_to
+from concoord_ray.caller.ensemble_connection import EnsembleConnection, ask, connection_to
 from concoord_ray.caller.ray_connection import connect, find_cluster
 from concoord_ray.classic.addresses import DEFAULT_PORT
 from concoord_ray.classic.endpoints import Listing
@@ -72,7 +72,7 @@ from concoord_ray.errors import (
 from concoord_ray.logs import DEFAULT_PORT as LOG_PORT
 from concoord_ray.logs import LogPosition
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Role, position_of
+from concoord_ray.paxos.messages import Role, ordinal_of
 from concoord_ray.protocol.commands import Lookup, ObjectInfo
 from concoord_ray.runtime.safe_repr import read_signature
 
@@ -335,7 +335,7 @@ class _Tickets:
     """This command's ``Endpoint``. Once the ensemble is ready, it serves the ``Ticket``s that clients connect with."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        self._offered: tuple[Attachment, ObjectInfo | None] | None = None
+        self._offered: tuple[EnsembleConnection, ObjectInfo | None] | None = None
         ports = range(options.first_port, options.first_port + _PORTS) if options.port is None else [options.port]
         for port in ports:
             try:
@@ -356,12 +356,12 @@ class _Tickets:
 
     def offer(self, name: str, object_name: str) -> None:
         """Look up the ensemble ``name`` and its object ``object_name``, and serve ``Ticket``s for them from now on."""
-        attachment, info = attachment_to(name), None
+        connection, info = connection_to(name), None
         if object_name:
             with contextlib.suppress(NoSuchObject):  # The object was deleted, and may be created again.
-                attachment, info = ask(name, Lookup(object_name))
+                connection, info = ask(name, Lookup(object_name))
         self.object_name = object_name
-        self._offered = attachment, info
+        self._offered = connection, info
 
     def renew(self) -> None:
         """Look up the ensemble and the object again, since a recovery or a deletion may have replaced either."""
@@ -371,10 +371,10 @@ class _Tickets:
     def _make(self) -> Ticket:
         if self._offered is None:
             raise QuorumLost("it is starting")
-        attachment, info = self._offered
+        connection, info = self._offered
         return Ticket(
-            attachment.plan.boot(Role.CLIENT, 0),
-            attachment.client.directory,
+            connection.plan.boot(Role.CLIENT, 0),
+            connection.client.directory,
             self.object_name,
             info,
             str(ray.get_runtime_context().gcs_address),
@@ -399,10 +399,10 @@ class _MemberLog:
 
         Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
         """
-        plan, position = self._terminal.plan, self._terminal.index
-        if position is None:
+        plan, ordinal = self._terminal.plan, self._terminal.index
+        if ordinal is None:
             return
-        member = self._terminal.role, gcs.find_layout(plan).newest[position]
+        member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]
         if self._daemon:
             actors.send_log(plan, member, self._daemon, self._level)
         excerpt = actors.read_log(plan, member, self._position, self._level)
@@ -455,7 +455,7 @@ def _watch(terminal: Terminal, tickets: _Tickets, log: _MemberLog, ending: _Endi
 
     host, port = tickets.address
     dialable = here if ipaddress.ip_address(host).is_unspecified else host
-    listing = Listing(lambda: attachment_to(name).client, dialable, port, tickets.object_name)
+    listing = Listing(lambda: connection_to(name).client, dialable, port, tickets.object_name)
     threading.Thread(target=keep_looking, name="concoord-terminal", daemon=True).start()
     try:
         yield
@@ -660,7 +660,7 @@ class Terminal:
     def _is_in_view(self) -> bool:
         found = gather_status(self.plan)
         members = found.replicas if self.role is Role.REPLICA else found.acceptors
-        return any(position_of(member.index) == self.index and member.alive and member.in_view for member in members)
+        return any(ordinal_of(member.index) == self.index and member.alive and member.in_view for member in members)
 
     def _resize(self, count: int, until_s: float) -> None:
         replicas, acceptors = (count, None) if self.role is Role.REPLICA else (None, count)

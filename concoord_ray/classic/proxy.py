@@ -88,7 +88,7 @@ class ProxySession:
         self._client.close()
 
     def found_at(self, where: str, token: Token, ticket: Ticket) -> None:
-        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``join_ticket``."""
+        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``ticket``."""
         self.endpoints[where, token] = None
         self.client.learn(ticket.directory)
 
@@ -218,7 +218,7 @@ class _ProxiedObject(NamedTuple):
         if IN_TASK in owner:
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         info, encoded = self.info, self.arguments(method, args, kwargs)
-        keys = ((info.family, info.subscript),) if info.subscript else ()
+        keys = ((info.family, info.key_text),) if info.key_text else ()
         block = current_block(client, info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)
         return Call(info.family or info.object_id, method, owner, encoded, family_keys=keys, block=block)
 

@@ -176,7 +176,7 @@ class CallTracker(LeaderClient):
         if boot.role is not Role.CLIENT:
             raise ValueError(f"a caller is a client, not a {boot.role}")
         super().__init__(boot, None, discovery)
-        self.gateway = GatewayClient(self.participant, gateway)
+        self.gateway = GatewayClient(self.messenger, gateway)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
         #: Whether it is gone because its state goes on in a recovered ensemble.
@@ -243,7 +243,7 @@ class CallTracker(LeaderClient):
 
         if call.deadline_s is not None and call.timer is None:
             left_s = max(0.0, call.deadline_s - time.monotonic())
-            call.timer = asyncio.get_running_loop().call_later(left_s, self.participant.fail_stop.step, expire)
+            call.timer = asyncio.get_running_loop().call_later(left_s, self.messenger.fail_stop.step, expire)
 
     def time_out(self, call: PendingCall) -> None:
         """Handle a call whose deadline has passed while its caller still waits.
@@ -367,7 +367,7 @@ class CallTracker(LeaderClient):
     @property
     def last_used(self) -> str:
         """The id of the last ensemble whose state this process has seen; empty if it has seen none."""
-        return self._former_ensemble or (self.participant.boot.ensemble if self._last_session != OWN else "")
+        return self._former_ensemble or (self.messenger.boot.ensemble if self._last_session != OWN else "")
 
     @property
     def left_session(self) -> int:
@@ -380,7 +380,7 @@ class CallTracker(LeaderClient):
 
         That is so after a recovery, and after a restart if the ``left_session`` of the earlier client held anything.
         """
-        ensemble = self.participant.boot.ensemble
+        ensemble = self.messenger.boot.ensemble
         if self._loss is _Loss.NONE and is_recovery(former, ensemble):
             self._former_ensemble, self._loss = former, _Loss.UNTOLD
         elif self._loss is _Loss.NONE and former == ensemble and left_session != OWN:
@@ -388,7 +388,7 @@ class CallTracker(LeaderClient):
 
     def closed_error(self, *, may_have_run: bool, gives_back: bool = False) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
-        name, again = self.participant.boot.name, "Get the object again with concoord.get(...)"
+        name, again = self.messenger.boot.name, "Get the object again with concoord.get(...)"
         if self.is_recovered:
             return _replaced_error(name, may_have_run=may_have_run, gives_back=gives_back)
         what = f"This process's connection to ensemble {name!r} was closed"
@@ -424,7 +424,7 @@ class CallTracker(LeaderClient):
 
     def _tell_of_loss(self, call: PendingCall) -> None:
         """Fail a call with the one SessionExpired of a loss, once the ensemble has said what was kept."""
-        boot, former = self.participant.boot, self._former_ensemble
+        boot, former = self.messenger.boot, self._former_ensemble
 
         def tell(question: PendingCall) -> None:
             assert question.ending is not None
@@ -588,7 +588,7 @@ class CallTracker(LeaderClient):
             self.perform()
 
         if call.ending is None:
-            call.wait_timer = asyncio.get_running_loop().call_later(after_s, self.participant.fail_stop.step, check)
+            call.wait_timer = asyncio.get_running_loop().call_later(after_s, self.messenger.fail_stop.step, check)
 
     def _check_wait(self, call: PendingCall, checks: int, end_wait: PendingCall | None) -> None:
         """Check a call that is unanswered although its method's own timeout is over.
@@ -661,7 +661,7 @@ class CallTracker(LeaderClient):
         super().connected(member)
         opening = None if self._session is None else self._session.opening
         if opening is not None and member.role is Role.REPLICA and self.requests.leader is None:
-            self.participant.send(member, opening)
+            self.messenger.send(member, opening)
 
     def _lease_s(self) -> float:
         return max([self._config.session_ttl_s - self._config.heartbeat_interval_s, *self.leases])
@@ -701,7 +701,7 @@ class CallTracker(LeaderClient):
 
     def replaced_by(self, following: str) -> None:
         """Note the id of the ensemble that takes this one's name. Any thread may call this."""
-        self.is_recovered |= is_recovery(self.participant.boot.ensemble, following)
+        self.is_recovered |= is_recovery(self.messenger.boot.ensemble, following)
 
     def gone(self, following: str = "") -> None:
         """End all unfinished calls and stop, since the ensemble no longer exists. ``following`` may take its name."""
@@ -714,10 +714,10 @@ class CallTracker(LeaderClient):
     def leader_address(self) -> tuple[Member, Address] | None:
         """Return the replica that leads and its address, None if none is known."""
         leader = None if self.requests.leader is None else self._replicas.get(self.requests.leader)
-        address = None if leader is None else self.participant.peers.targets(Role.REPLICA).get(leader)
+        address = None if leader is None else self.messenger.peers.targets(Role.REPLICA).get(leader)
         return None if leader is None or address is None else (leader, address)
 
-    # Events of the participant.
+    # Events of the messenger.
 
     @override
     def tick(self, now_s: float) -> None:
@@ -797,7 +797,7 @@ class CallTracker(LeaderClient):
     @override
     def broken(self, error: BaseException) -> None:
         """Fail unfinished and later calls. The user's process continues."""
-        logger.critical("the connection to ensemble %r failed", self.participant.boot.name, exc_info=error)
+        logger.critical("the connection to ensemble %r failed", self.messenger.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
 

@@ -25,7 +25,7 @@ from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, Overloaded
 from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_text
-from concoord_ray.pickling.opaque_values import decode_result, seal_arguments
+from concoord_ray.pickling.opaque_values import decode_result, make_arguments_opaque
 from concoord_ray.pickling.values import encode_arguments, mentions_objects
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import (
@@ -254,7 +254,7 @@ def sent_arguments(
 ) -> bytes:
     """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``."""
     if stored:
-        args, kwargs = seal_arguments(stored, args, kwargs)
+        args, kwargs = make_arguments_opaque(stored, args, kwargs)
     if flags & _BY_RECEIPT:
         args, kwargs = tuple(map(receipt_of, args)), {name: receipt_of(each) for name, each in kwargs.items()}
     return encode_arguments(args, kwargs, used)

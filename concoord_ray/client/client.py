@@ -189,16 +189,16 @@ class Client:
     @property
     def directory(self) -> Directory:
         """The members and their addresses, as far as this process knows."""
-        return self.tracker.participant.directory
+        return self.tracker.messenger.directory
 
     def learn(self, directory: Directory) -> None:
         """Add addresses of members to the client's directory, for example from a ticket or the parent process."""
-        self.on_loop(self.tracker.participant.learn, self.tracker.participant.me, directory)
+        self.on_loop(self.tracker.messenger.learn, self.tracker.messenger.me, directory)
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the client's connections, for a forked child to close."""
         fast = self._fast_path.connection()
-        return [*self.tracker.participant.peers.descriptors(), *([] if fast is None else [fast.descriptor()])]
+        return [*self.tracker.messenger.peers.descriptors(), *([] if fast is None else [fast.descriptor()])]
 
     # Calls. Their ``flags`` are those of ``MethodFlag``.
 
@@ -390,7 +390,7 @@ class Client:
         return finalizer
 
     def _drain(self) -> None:
-        self.tracker.participant.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
+        self.tracker.messenger.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
 
     def _take_steps(self) -> None:
         self._is_awake = False
@@ -429,7 +429,7 @@ class Client:
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)
-        watch = self.tracker.participant.fail_stop.watch
+        watch = self.tracker.messenger.fail_stop.watch
         tasks = [watch(self._loop.create_task(each)) for each in (self.tracker.start(), self._supervise())]
         try:
             self._loop.run_forever()

@@ -87,7 +87,7 @@ def _innermost(client: object, info: ObjectInfo, caller: str) -> BlockContext | 
 
 
 def _key(client: object, info: ObjectInfo) -> object:
-    return weakref.ref(client), info.family or info.object_id, info.subscript
+    return weakref.ref(client), info.family or info.object_id, info.key_text
 
 
 def _run_in(blocks: tuple[BlockContext, ...], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

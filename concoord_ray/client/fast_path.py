@@ -197,7 +197,7 @@ class FastPath:
             self._free.pop().close()
 
     def _may_open(self) -> bool:
-        has_tls = self._tracker.participant.peers.has_tls
+        has_tls = self._tracker.messenger.peers.has_tls
         return not has_tls and self.connection() is None and time.monotonic() >= self._open_at_s
 
     def _open(self) -> None:
@@ -207,7 +207,7 @@ class FastPath:
             in_background(self._connect, *leader)
 
     def _connect(self, leader: Member, address: Address) -> None:
-        boot = self._tracker.participant.boot
+        boot = self._tracker.messenger.boot
         identity = PeerIdentity(boot.ensemble, Member(boot.role, boot.index, secrets.randbits(63)))
         try:
             connection = FastConnection(identity, boot.secret, leader, address, boot.config)

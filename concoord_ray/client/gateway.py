@@ -34,7 +34,7 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
 from concoord_ray.protocol.messages import Request
 from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index
-from concoord_ray.roles.messaging import Participant, exit_broken
+from concoord_ray.roles.messaging import Messenger, exit_broken
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
 logger = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ class GatewayRole(LeaderClient):
         """
         self._greeting = ShuttingDown(following)
         for client in self._clients:
-            self.participant.send(client, self._greeting)
+            self.messenger.send(client, self._greeting)
         await self.alone()
         self._has_left = True
         for mailbox in self._mailboxes.values():  # Results stay, for tasks that are still on their way.
@@ -158,7 +158,7 @@ class GatewayRole(LeaderClient):
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
-            self.participant.send(member, self._greeting)
+            self.messenger.send(member, self._greeting)
 
     @override
     def disconnected(self, member: Member) -> None:
@@ -198,7 +198,7 @@ class GatewayRole(LeaderClient):
             self.has_retired.set()
         super().tick(now_s)
         if not self._dying:
-            self.participant.tick_in(_IDLE_TICK_S)
+            self.messenger.tick_in(_IDLE_TICK_S)
 
     @override
     def ended(self, ending: Ending) -> None:
@@ -209,7 +209,7 @@ class GatewayRole(LeaderClient):
     @override
     def broken(self, error: BaseException) -> None:
         """Exit. Ray restarts the actor and runs the unfinished tasks again."""
-        exit_broken(self.participant.me, error)
+        exit_broken(self.messenger.me, error)
 
     def _mailbox(self, key: str) -> _Mailbox:
         return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _Mailbox(time.monotonic()))
@@ -236,21 +236,21 @@ class GatewayRole(LeaderClient):
 
     def _is_beside_members(self) -> bool:
         """Return whether the gateway runs on the node that it serves, and members keep that node from scaling down."""
-        nodes = (each.node_id for each in self.participant.directory.members if each.member.role is not Role.GATEWAY)
-        return self._node_id in nodes and self.participant.me.index == gateway_index(self._node_id)
+        nodes = (each.node_id for each in self.messenger.directory.members if each.member.role is not Role.GATEWAY)
+        return self._node_id in nodes and self.messenger.me.index == gateway_index(self._node_id)
 
     def _client_died(self, session: int) -> None:
         nonce = secrets.randbits(62) + 1
         self._dying[nonce] = session
         expiry = Entry(0, nonce, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))
         self.requests.submit(Request(expiry), time.monotonic())
-        self.participant.fail_stop.step(self.perform)
+        self.messenger.fail_stop.step(self.perform)
 
 
 class GatewayClient:
     """A process's side of its node's gateway. Runs on the client's loop; other threads may read its attributes."""
 
-    def __init__(self, node: Participant, index: int | None) -> None:
+    def __init__(self, node: Messenger, index: int | None) -> None:
         """``index`` is the index of the gateway. With None, the client uses any gateway on this machine."""
         self._node = node
         self._index = index

@@ -13,17 +13,17 @@ from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, Moved, ProcessInfo
-from concoord_ray.roles.messaging import SILENT_AFTER_S, Participant, ParticipantHandler
+from concoord_ray.roles.messaging import SILENT_AFTER_S, MessageHandler, Messenger
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1
 
 
-class LeaderClient(ParticipantHandler):
+class LeaderClient(MessageHandler):
     """Connects to every replica in the directory, and sends requests to the leader."""
 
     def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:
-        self.participant = Participant(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
+        self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
         #: What errors advise if no replica can be reached; empty for the usual advice.
         self.advice = ""
@@ -33,11 +33,11 @@ class LeaderClient(ParticipantHandler):
 
     async def start(self) -> None:
         """Begin to connect."""
-        await self.participant.start()
+        await self.messenger.start()
 
     async def stop(self) -> None:
         """Close all connections."""
-        await self.participant.stop()
+        await self.messenger.stop()
 
     def ended(self, ending: Ending) -> None:
         """Handle the reply to a request, or the request's failure. Subclasses must implement this."""
@@ -45,7 +45,7 @@ class LeaderClient(ParticipantHandler):
 
     def why_unreachable(self) -> Absence:
         """Return why no replica is connected."""
-        name, directory = self.participant.boot.name, self.participant.directory
+        name, directory = self.messenger.boot.name, self.messenger.directory
         if (refusal := self._other_version()) is not None:
             return Absence(f"ensemble {name!r} has another version", str(refusal))
         status = f"concoord.status({name!r})"
@@ -59,7 +59,7 @@ class LeaderClient(ParticipantHandler):
                 f"{status} shows which of them are alive. Check that the network lets this process connect to them, "
                 f"and that its TLS settings are theirs; retry.",
             )
-        registries = self.participant.registries_sought()
+        registries = self.messenger.registries_sought()
         return Absence(
             f"this process has heard of no replica of ensemble {name!r} at all, since no registry tells it of any: "
             f"{registries}. Replicas and acceptors may be healthy",
@@ -69,8 +69,8 @@ class LeaderClient(ParticipantHandler):
 
     def _other_version(self) -> ConfigurationError | None:
         """Return an error if a member refuses this process because of its protocol or Python version, else None."""
-        found = next((each for each in self.participant.peers.refusals() if isinstance(each, OtherVersion)), None)
-        name = self.participant.boot.name
+        found = next((each for each in self.messenger.peers.refusals() if isinstance(each, OtherVersion)), None)
+        name = self.messenger.boot.name
         return None if found is None else ConfigurationError(f"This process cannot use the ensemble {name!r}: {found}")
 
     def kept(self, message: Kept) -> None:
@@ -85,12 +85,12 @@ class LeaderClient(ParticipantHandler):
         requests = self.requests
         while requests.outbox or requests.endings:
             outbox, requests.outbox = requests.outbox, []
-            for each in in_bursts(outbox, self.participant.boot.config) if len(outbox) > 1 else outbox:
+            for each in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
                 index, message = each
                 if type(message) not in URGENT:
                     self._held.append(each)
                 elif (replica := self._replicas.get(index)) is not None:
-                    self.participant.send(replica, message)
+                    self.messenger.send(replica, message)
             self._send_held()
             endings, requests.endings = requests.endings, []
             for ending in endings:
@@ -102,7 +102,7 @@ class LeaderClient(ParticipantHandler):
         Messages for an earlier leader are dropped, since the request sender has queued them again for the present
         leader.
         """
-        held, peers, leader = self._held, self.participant.peers, self.requests.leader
+        held, peers, leader = self._held, self.messenger.peers, self.requests.leader
         replica = None if leader is None else self._replicas.get(leader)
         while held:
             index, message = held[0]
@@ -110,7 +110,7 @@ class LeaderClient(ParticipantHandler):
                 if not peers.has_room(replica):
                     peers.when_room(replica, self._send_held)
                     return
-                self.participant.send(replica, message)
+                self.messenger.send(replica, message)
             held.popleft()
 
     @override
@@ -127,7 +127,7 @@ class LeaderClient(ParticipantHandler):
                 self.handing_over(message.as_of_ns / 1e9, now_s)
             elif type(message) is Moved:
                 self.requests.handing_over(now_s)
-                self.participant.follow(message.registries)
+                self.messenger.follow(message.registries)
                 break
         self.perform()
 
@@ -148,14 +148,14 @@ class LeaderClient(ParticipantHandler):
 
     @override
     def directory_changed(self, directory: Directory) -> None:
-        self.participant.aim(Role.REPLICA, self.participant.directory.members_of(Role.REPLICA).values())
+        self.messenger.aim(Role.REPLICA, self.messenger.directory.members_of(Role.REPLICA).values())
 
     @override
     def tick(self, now_s: float) -> None:
         if not self._replicas and (refusal := self._other_version()) is not None:
             self.requests.fail_unsent(refusal)
         self.requests.tick(now_s)
-        self.participant.is_leaderless = self.requests.leaderless_s(now_s) > SILENT_AFTER_S
+        self.messenger.is_leaderless = self.requests.leaderless_s(now_s) > SILENT_AFTER_S
         self.perform()
 
     @override

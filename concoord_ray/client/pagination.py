@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from concoord_ray.client.client import Client
-from concoord_ray.client.sharded_families import PartsReached
+from concoord_ray.client.sharded_families import ShardsReached
 from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
 from concoord_ray.protocol.families import key_of
 from concoord_ray.runtime.typed import Keys
@@ -45,7 +45,7 @@ class KeyIterator(Keys):
         """``families`` has the family's id in each ensemble, by the name that ``client_of`` takes."""
         self._pages = deque((name, ListObjects(family=family)) for name, family in families.items())
         self._client_of = client_of
-        self._progress = PartsReached(what, families)
+        self._progress = ShardsReached(what, families)
         self._found: deque[tuple[int, str]] = deque()
 
     def __next__(self) -> str | int:

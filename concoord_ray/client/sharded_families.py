@@ -1,8 +1,8 @@
-"""Do something for each part of a family that spreads over several ensembles, and say how far that has got.
+"""Do something for each shard of a family that spreads over several ensembles, and say how far that has got.
 
-Two rules keep a key from having two objects. A part serves keys only once the family has its name in all ensembles, and
-a part gives up the name only once no part serves keys. Creation and deletion go through the ensembles in the order of
-their names, so that a race between them is decided in the first.
+Two rules keep a key from having two objects. A shard serves keys only once the family has its name in all ensembles,
+and a shard gives up the name only once no shard serves keys. Creation and deletion go through the ensembles in the
+order of their names, so that a race between them is decided in the first.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concoord_ray.errors import ConcoordError
 
 
-class PartsReached:
+class ShardsReached:
     """The ensembles in which an operation on a whole family has succeeded, and those in which it has failed."""
 
     def __init__(self, what: str, ensembles: Iterable[str]) -> None:
@@ -46,7 +46,7 @@ class PartsReached:
 
 def in_each(what: str, ensembles: Iterable[str], do: Callable[[str], object], last: str = "") -> None:
     """Call ``do`` with the name of each ensemble, but with ``last`` only after it has succeeded for all the others."""
-    progress = PartsReached(what, ensembles)
+    progress = ShardsReached(what, ensembles)
     for name in sorted(ensembles, key=lambda each: (each == last, each)):
         if name == last:
             progress.check()

@@ -36,7 +36,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.peers import Backoff
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
+from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, ordinal_of
 from concoord_ray.ray_private.cluster import (
     ACCELERATOR_LABEL,
     GROUP_LABEL,
@@ -154,7 +154,7 @@ def group_names(name: str) -> list[str]:
 
 
 def can_hold_members(node: Mapping[str, Any]) -> bool:
-    """Return whether a node (an entry of ``ray.nodes``) has enough total memory for the members of one position."""
+    """Return whether a node (an entry of ``ray.nodes``) has enough total memory for the members of one ordinal."""
     return bool(node["Resources"].get("memory", 0.0) >= _BUNDLE_MEMORY_BYTES)
 
 
@@ -342,7 +342,7 @@ def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
     return GatewayRole
 
 
-def _prepare_scratch(boot: Boot, node_id: str) -> tuple[str, str]:
+def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
     """Return this node's folders on disk and in memory for data without ``storage=``; "" if the member needs none.
 
     A replica also starts a thread that deletes the data that dead Ray nodes have left on this machine.
@@ -360,7 +360,7 @@ def _prepare_scratch(boot: Boot, node_id: str) -> tuple[str, str]:
         threading.Thread(
             target=temp_storage.sweep, args=(session, dead, memory), name="concoord-sweep", daemon=True
         ).start()
-    return str(temp_storage.scratch_of(session, node_id)), memory
+    return str(temp_storage.temp_dir_of(session, node_id)), memory
 
 
 class RoleActor:
@@ -395,7 +395,7 @@ class RoleActor:
                 context.get_node_id(),
                 os.getpid(),
                 await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
-                *await asyncio.to_thread(_prepare_scratch, decoded, context.get_node_id()),
+                *await asyncio.to_thread(_prepare_temp_dir, decoded, context.get_node_id()),
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
@@ -428,9 +428,9 @@ class RoleActor:
         self._role = role
         self._has_started.set()
         if boot.role in (Role.REPLICA, Role.REGISTRY):
-            self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.participant.own_report()))
+            self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.messenger.own_report()))
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
-            exporter = Exporter(boot.name, f"{boot.role}-{position_of(boot.index)}")
+            exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")
             self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
         return True
 
@@ -451,9 +451,9 @@ class RoleActor:
         """
         if self._role is None:
             return msgspec.msgpack.encode(self._fault)
-        if self._role.participant.fault is not None:
-            return msgspec.msgpack.encode(str(self._role.participant.fault))
-        return msgspec.msgpack.encode(self._role.participant.own_report())
+        if self._role.messenger.fault is not None:
+            return msgspec.msgpack.encode(str(self._role.messenger.fault))
+        return msgspec.msgpack.encode(self._role.messenger.own_report())
 
     @ray.method(concurrency_group=_STATUS)
     async def log_to(self, where: str, level: str = "INFO") -> None:
@@ -478,28 +478,28 @@ class RoleActor:
         """
         if self._role is None:
             return
-        participant = self._role.participant
+        messenger = self._role.messenger
         asyncio.get_running_loop().call_later(
-            _KILLED_WITHIN_S, exit_broken, participant.me, RuntimeError("it has left, and was not killed")
+            _KILLED_WITHIN_S, exit_broken, messenger.me, RuntimeError("it has left, and was not killed")
         )
         await self._role.stop()
 
     async def leave_for_good(self) -> None:
         """Stop this member, and delete the data that it keeps in Ray's session folder if there is no ``storage=``."""
         await self.stop()
-        await self.delete_scratch(of_all=False)
+        await self.delete_temp_data(of_all=False)
 
-    async def delete_scratch(self, *, of_all: bool) -> None:
+    async def delete_temp_data(self, *, of_all: bool) -> None:
         """Delete this member's data in Ray's session folder; with ``of_all``, those of the run's other members too."""
-        if self._process.scratch:
+        if self._process.temp_dir:
             from concoord_ray.disk.temp_storage import delete  # noqa: PLC0415  # It would slow every first call.
 
-            own = self._boot.data_directory(self._process.scratch)
+            own = self._boot.data_directory(self._process.temp_dir)
             await asyncio.to_thread(delete, own.parent if of_all else own, self._process.shared_memory)
 
     async def save(self, slot: int) -> None:
         """Bring this acceptor's or replica's disk up to date for an orderly stop, with all slots below ``slot``."""
-        if self._role is not None and self._role.participant.fault is None:
+        if self._role is not None and self._role.messenger.fault is None:
             await cast("AcceptorRole | ReplicaRole", self._role).save(slot)
 
     async def retire_data(self) -> None:
@@ -510,7 +510,7 @@ class RoleActor:
         run = await asyncio.to_thread(gcs.find_run, Plan.of(boot))
         if run is None or run.layout is None:
             return
-        replaced = {old for new in run.layout.newest for old in range(position_of(new), new, SUCCESSOR_STEP)}
+        replaced = {old for new in run.layout.newest for old in range(ordinal_of(new), new, SUCCESSOR_STEP)}
         indices = {boot.index, *replaced} - {
             index for role, index in run.layout.members(boot.config) if role is boot.role
         }
@@ -586,9 +586,9 @@ class ReplicaActor(RoleActor):
         """Load the snapshot from which a recovered ensemble begins."""
         await (await self._replica()).seed(snapshot)
 
-    async def expect_seed(self, after_link: int) -> None:
-        """Have clients wait, because this run is getting its state, and is to claim the archive after this link."""
-        await (await self._replica()).expect_seed(after_link)
+    async def expect_seed(self, after_manifest: int) -> None:
+        """Have clients wait, because this run is getting its state, and is to claim the archive after this manifest."""
+        await (await self._replica()).expect_seed(after_manifest)
 
     async def stop_serving(self) -> int:
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
@@ -684,7 +684,7 @@ class _PlacementGroup(NamedTuple):
 def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
     """Return the placement groups of a layout, by index.
 
-    Clients need a registry. So while a position has no node, its registry runs on the node of another position.
+    Clients need a registry. So while an ordinal has no node, its registry runs on the node of another ordinal.
     """
     groups = {}
     shelter = next(filter(None, layout.nodes.values()), "")
@@ -780,7 +780,7 @@ def save_storage(plan: Plan) -> None:
         logger.warning("%r stops before all replicas have a last snapshot; a restart replays their logs", plan.name)
 
 
-def delete_scratch(plan: Plan) -> None:
+def delete_temp_data(plan: Plan) -> None:
     """In a run without ``storage=``, tell the acceptors and replicas to stop and delete their data.
 
     This waits only briefly for members that do not answer.
@@ -789,7 +789,7 @@ def delete_scratch(plan: Plan) -> None:
     found = [find_actor(plan.actor_name(role, index)) for role, index in members if role is not Role.REGISTRY]
     # All stop first: a member that still runs would take the loss of its files for a fault of the disk.
     wait([actor.stop.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
-    wait([actor.delete_scratch.remote(of_all=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
+    wait([actor.delete_temp_data.remote(of_all=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
 
 
 def wait(refs: list[Any], timeout_s: float) -> list[Any]:

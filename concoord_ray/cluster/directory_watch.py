@@ -19,23 +19,23 @@ from concoord_ray.cluster.placement import Layout
 from concoord_ray.net.sockets import new_event_loop
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.member_directory import Directory, MemberReport
-from concoord_ray.roles.messaging import Participant, ParticipantHandler, exit_broken
+from concoord_ray.roles.messaging import MessageHandler, Messenger, exit_broken
 from concoord_ray.roles.wire import WireMessage
 
 
-class DirectoryWatch(ParticipantHandler):
+class DirectoryWatch(MessageHandler):
     """Stays connected to the registries of a run, on a thread of its own, until it is closed."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self._is_closed: Future[None] = Future()
         boot = plan.boot(Role.CLIENT, 0)
-        self._participant = Participant(boot, None, RayDiscovery(boot), self)
+        self._messenger = Messenger(boot, None, RayDiscovery(boot), self)
         threading.Thread(target=self._run, name="concoord-directory", daemon=True).start()
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
-        listed, members = self._participant.listed, layout.members(self.plan.config)
+        listed, members = self._messenger.listed, layout.members(self.plan.config)
         return {
             (each.member.role, each.member.index): each
             for each in listed.members
@@ -51,19 +51,19 @@ class DirectoryWatch(ParticipantHandler):
     def _run(self) -> None:
         with contextlib.closing(new_event_loop()) as loop:
             asyncio.set_event_loop(loop)
-            loop.run_until_complete(self._participant.start())
+            loop.run_until_complete(self._messenger.start())
             loop.run_until_complete(asyncio.wrap_future(self._is_closed, loop=loop))
-            loop.run_until_complete(self._participant.stop())
+            loop.run_until_complete(self._messenger.stop())
 
     @override
     def broken(self, error: BaseException) -> None:
-        exit_broken(self._participant.me, error)
+        exit_broken(self._messenger.me, error)
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
         return report
 
-    # The participant keeps the directory, and nothing else is of interest here.
+    # The messenger keeps the directory, and nothing else is of interest here.
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None: ...

@@ -39,7 +39,7 @@ from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION, OtherVersion
-from concoord_ray.paxos.messages import Role, View, position_of
+from concoord_ray.paxos.messages import Role, View, ordinal_of
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport
@@ -576,10 +576,10 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def set_started(plan: Plan, report: MemberReport) -> None:
-    """Record a member's address in place of that of its predecessor, which had the same role and position."""
+    """Record a member's address in place of that of its predecessor, which had the same role and ordinal."""
 
     def place_of(each: MemberReport) -> tuple[Role, int]:
-        return each.member.role, position_of(each.member.index)
+        return each.member.role, ordinal_of(each.member.index)
 
     def changed(run: Run) -> Run:
         return replace(run, started=(*(each for each in run.started if place_of(each) != place_of(report)), report))

@@ -203,7 +203,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
         archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
     if plan.config.storage and following is None:
         actors.save_storage(plan)
-    actors.delete_scratch(plan)
+    actors.delete_temp_data(plan)
     names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
     for actor_name in sorted(actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
         if actor_name not in names:
@@ -221,7 +221,7 @@ def remove_succeeded(old: Plan, new: Plan) -> None:
     """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
     actors.kill(old.reconciler_name)
     gateways = [] if old.clients_id == new.clients_id else _announce_shutdown(old, new)
-    actors.delete_scratch(old)
+    actors.delete_temp_data(old)
     actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     sweep(old.name)
 

@@ -1,6 +1,6 @@
 """Decide where members run: a pure function from what is observed to the next single step (``next_step``).
 
-An ensemble has a **position** for each acceptor or replica. Acceptor, replica and registry of a position have the same
+An ensemble has an **ordinal** for each acceptor or replica. Acceptor, replica and registry of an ordinal have the same
 index and share a node. They **move** in three steps: successors with a higher index start on the other node; the leader
 takes the successors into the view once they have caught up (``paxos.membership``); the old members are stopped when no
 replica needs them. So a move adds before it removes, and a new reconciler can continue it from the ``Layout`` alone.
@@ -14,7 +14,7 @@ Invariants:
   another node. They are then restarted on that node.
 - A move is forced if the members fail on their node, or may not stay there (``must_leave``). Any other move begins only
   at full strength, one at a time, and never lowers the number of nodes or failure domains that may be lost.
-- A move that is not forced lowers the ``_cost`` of its position. Costs count pairs of members, so the sum of all costs
+- A move that is not forced lowers the ``_cost`` of its ordinal. Costs count pairs of members, so the sum of all costs
   falls too. So as long as the nodes stay the same, the moves come to an end.
 """
 
@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES
 from concoord_ray.paxos.membership import Size, is_reached
-from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, position_of
+from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, ordinal_of
 from concoord_ray.roles.member_directory import Directory, MemberReport
 
 _MARKET_LABEL = "ray.io/market-type"
@@ -113,7 +113,7 @@ class Layout(msgspec.Struct, frozen=True):
     """The members that have actors, and their nodes. It includes every member that a view may name."""
 
     size: Size
-    #: The node of each index, empty while it has none. A position that is moving has several indices.
+    #: The node of each index, empty while it has none. An ordinal that is moving has several indices.
     nodes: dict[int, str]
     #: The size that was last set in the log. It is None after a start from disks, when that size is not known yet.
     wanted: Size | None = None
@@ -129,8 +129,8 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def newest(self) -> list[int]:
-        """The index of the newest members of each position, in order of position. A move raises the index by 100."""
-        return sorted({position_of(index): index for index in sorted(self.nodes)}.values(), key=position_of)
+        """The index of the newest members of each ordinal, in order of ordinal. A move raises the index by 100."""
+        return sorted({ordinal_of(index): index for index in sorted(self.nodes)}.values(), key=ordinal_of)
 
     @property
     def is_resizing(self) -> bool:
@@ -139,16 +139,16 @@ class Layout(msgspec.Struct, frozen=True):
 
     def predecessors(self, index: int) -> list[int]:
         """Return the indices of the older members that the members at ``index`` are replacing in a move."""
-        return [other for other in self.nodes if other < index and position_of(other) == position_of(index)]
+        return [other for other in self.nodes if other < index and ordinal_of(other) == ordinal_of(index)]
 
     def roles(self, index: int, config: Config) -> list[Role]:
         """Return the roles that have a member at an index."""
         counts = zip((Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY), (*self.size, config.registries), strict=True)
-        return [role for role, count in counts if position_of(index) < count]
+        return [role for role, count in counts if ordinal_of(index) < count]
 
     def members(self, config: Config) -> list[tuple[Role, int]]:
-        """Return all acceptors, then replicas, then registries, each in order of position."""
-        indices = sorted(sorted(self.nodes), key=position_of)
+        """Return all acceptors, then replicas, then registries, each in order of ordinal."""
+        indices = sorted(sorted(self.nodes), key=ordinal_of)
         roles = (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)
         return [(role, index) for role in roles for index in indices if role in self.roles(index, config)]
 
@@ -162,9 +162,9 @@ class Layout(msgspec.Struct, frozen=True):
 
     def sized(self, size: Size, config: Config) -> Layout:
         """Return a copy of this layout with other numbers of acceptors and replicas. Added members have no node yet."""
-        positions = range(max(*size, config.registries))
-        kept = {index: node for index, node in self.nodes.items() if position_of(index) in positions}
-        added = sorted(set(positions) - set(map(position_of, kept)))
+        ordinals = range(max(*size, config.registries))
+        kept = {index: node for index, node in self.nodes.items() if ordinal_of(index) in ordinals}
+        added = sorted(set(ordinals) - set(map(ordinal_of, kept)))
         return replace(self, size=size, nodes=kept | dict.fromkeys(added, ""))
 
 
@@ -269,7 +269,7 @@ def observed_in(directory: Directory) -> Observed:
     view = directory.newest_view() or View(-1, (), ())
     indices = (*view.replicas, *(each.index for each in view.acceptors))
     nodes = dict.fromkeys(indices, "") | {each.member.index: each.node_id for each in found}
-    config = Config(registries=1 + max(map(position_of, directory.registries()), default=0))
+    config = Config(registries=1 + max(map(ordinal_of, directory.registries()), default=0))
     reports: dict[tuple[Role, int | str], MemberReport] = {(r.member.role, r.member.index): r for r in found}
     layout = Layout(Size(len(view.acceptors), len(view.replicas)), nodes)
     return Observed(config, layout, {each.node_id: Node(each.node_id) for each in found}, reports)
@@ -305,17 +305,17 @@ def next_step(seen: Observed) -> Step | None:
 
 
 def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], config: Config) -> tuple[int, ...]:
-    """Return how bad a node is for a position, as a tuple whose most important element is first.
+    """Return how bad a node is for an ordinal, as a tuple whose most important element is first.
 
-    The tuple counts the other members that would fail together with this position. Its last elements say whether the
+    The tuple counts the other members that would fail together with this ordinal. Its last elements say whether the
     node is a spot instance, and whether it has GPUs.
     """
-    position = position_of(index)
-    others = {position_of(i): nodes[layout.nodes[i]] for i in layout.newest if layout.nodes[i] in nodes}
-    others.pop(position, None)
+    ordinal = ordinal_of(index)
+    others = {ordinal_of(i): nodes[layout.nodes[i]] for i in layout.newest if layout.nodes[i] in nodes}
+    others.pop(ordinal, None)
     shared = []
     for count in (*layout.size, config.registries):
-        peers = [other for at, other in others.items() if max(at, position) < count]
+        peers = [other for at, other in others.items() if max(at, ordinal) < count]
         shared.append(sum(other.id == node.id for other in peers))
         shared.append(sum(other.domain(config) == node.domain(config) for other in peers))
     sign = -1 if config.placement.endswith("PACK") or _saves_nodes(nodes, config) else 1
@@ -324,7 +324,7 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
 
 def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: Config) -> list[Node]:
     """Return the nodes on which the members with this index may be placed, best node first."""
-    taken = {node for other, node in layout.nodes.items() if position_of(other) != position_of(index)}
+    taken = {node for other, node in layout.nodes.items() if ordinal_of(other) != ordinal_of(index)}
     is_strict = config.placement == "STRICT_SPREAD"
     fitting = [node for node in usable_nodes(nodes, config) if not (is_strict and node.id in taken)]
     return sorted(fitting, key=lambda n: (n.has_failed, _cost(index, n, layout, nodes, config), n.is_head, n.id))
@@ -487,7 +487,7 @@ def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
                 break
             if _is_as_safe(planned_tolerance(layout.at({index: to.id}), nodes, config), now):
                 gain = [a - b for a, b in zip(cost, new, strict=True)]
-                moves.append((gain, index != seen.leader, position_of(index), index, to))
+                moves.append((gain, index != seen.leader, ordinal_of(index), index, to))
                 break
     return max(moves)[-2:] if moves else None
 

@@ -43,13 +43,13 @@ import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from concoord_ray.archive.manifest import ChainLink
+from concoord_ray.archive.manifest import Manifest
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.actors import alive_nodes, can_hold_members
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import Manifest, Votes, read_votes
+from concoord_ray.disk.acceptor_storage import EnsembleMetadata, Votes, read_votes
 from concoord_ray.disk.files import (
     HAS_BEGUN,
     OtherFormat,
@@ -64,10 +64,10 @@ from concoord_ray.disk.files import (
 )
 from concoord_ray.disk.journal import read_all_votes
 from concoord_ray.disk.log_files import read_saved
-from concoord_ray.disk.temp_storage import scratch_of
+from concoord_ray.disk.temp_storage import temp_dir_of
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, position_of
+from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, ordinal_of
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.ray_private.cluster import session_directory
 from concoord_ray.roles.member_directory import Boot, MemberReport
@@ -107,9 +107,9 @@ class NodeData(msgspec.Struct, frozen=True):
     other_format: str = ""
 
     @property
-    def manifest(self) -> Manifest | None:
-        """The ensemble's manifest, None if no acceptor here has it."""
-        return _latest_manifest([self])
+    def metadata(self) -> EnsembleMetadata | None:
+        """The ensemble's metadata, None if no acceptor here has it."""
+        return _latest_metadata([self])
 
 
 #: The data that a scan has found, each with the id of its node.
@@ -141,12 +141,12 @@ class DiskScan(NamedTuple):
         return bool(self.faults) and not self.in_use and all(are_complete)
 
 
-def find_data(storage: str, name: str, until_s: float, archived: ChainLink | None = None) -> Run | None:
+def find_data(storage: str, name: str, until_s: float, archived: Manifest | None = None) -> Run | None:
     """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
 
     Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
-    last link of the ensemble's archive. If it is given, data count only if they are in the directories of that link's
-    run, and reach at least the slot at which the archive ends.
+    last manifest of the ensemble's archive. If it is given, data count only if they are in the directories of that
+    manifest's run, and reach at least the slot at which the archive ends.
 
     Raises ConfigurationError:
 
@@ -185,7 +185,7 @@ def find_data(storage: str, name: str, until_s: float, archived: ChainLink | Non
     return None
 
 
-def _is_stale(run: Run, finds: Finds, archived: ChainLink | None) -> bool:
+def _is_stale(run: Run, finds: Finds, archived: Manifest | None) -> bool:
     """Return whether the data in ``finds`` end at an earlier slot than the archive, and log a warning if so.
 
     The data suffice for a restart, so they include a majority of the acceptors. A majority has also accepted every
@@ -222,8 +222,8 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     Return the run to start, or None if no acceptor's data give its settings. Also return a text that says which data
     are missing, or "" if the data suffice.
     """
-    manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
-    unknown = {data.ensemble: data for _, data in finds if data.may_have_begun and data.ensemble not in manifests}
+    metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
+    unknown = {data.ensemble: data for _, data in finds if data.may_have_begun and data.ensemble not in metadata_by_id}
     for _, data in finds:
         if data.other_format:
             raise ConfigurationError(
@@ -231,10 +231,10 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
                 f"them, move {directory_of(storage, name, data.ensemble)} out of {Path(storage, name)} on every node, "
                 f"or give another storage=."
             )
-    for ensemble, manifest in manifests.items():
-        if manifest.ensemble != ensemble.partition(".")[0]:
+    for ensemble, metadata in metadata_by_id.items():
+        if metadata.ensemble != ensemble.partition(".")[0]:
             raise ConfigurationError(
-                f"{directory_of(storage, name, ensemble)} has the data of {manifest.ensemble}: give it that name "
+                f"{directory_of(storage, name, ensemble)} has the data of {metadata.ensemble}: give it that name "
                 f"again, or move it out of {Path(storage, name)}, on every node."
             )
     lack = ""
@@ -243,28 +243,28 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
             f"no acceptor of {', '.join(sorted(unknown))} is there and readable, so its settings are unknown (if it "
             f"is not needed, move its directory elsewhere on every node)"
         )
-    if not manifests:
+    if not metadata_by_id:
         return None, lack
-    if len(manifests) > 1:
+    if len(metadata_by_id) > 1:
         raise ConfigurationError(
-            f"There are data of {len(manifests)} ensembles called {name!r} in {storage}: "
-            f"{', '.join(sorted(manifests))}. Move all but one of these directories elsewhere, on every node."
+            f"There are data of {len(metadata_by_id)} ensembles called {name!r} in {storage}: "
+            f"{', '.join(sorted(metadata_by_id))}. Move all but one of these directories elsewhere, on every node."
         )
-    ((ensemble, manifest),) = manifests.items()
-    manifest = _latest_manifest(data for _, data in finds if data.ensemble == ensemble) or manifest
-    if manifest.python != sys.version_info.minor:
+    ((ensemble, metadata),) = metadata_by_id.items()
+    metadata = _latest_metadata(data for _, data in finds if data.ensemble == ensemble) or metadata
+    if metadata.python != sys.version_info.minor:
         raise ConfigurationError(
-            f"{directory_of(storage, name, ensemble)} was written by Python 3.{manifest.python}, and this is "
+            f"{directory_of(storage, name, ensemble)} was written by Python 3.{metadata.python}, and this is "
             f"3.{sys.version_info.minor}; its log holds compiled code. Start the ensemble with the Python that it had. "
             f"To change it, call backup() there, and recover(source=...) here."
         )
-    size, nodes, missing = put_together([manifest.view], [each for each in finds if each[1].ensemble == ensemble])
-    config = msgspec.structs.replace(msgspec.msgpack.decode(manifest.config, type=Config), storage=storage)
-    plan = Plan(name, manifest.ensemble, manifest.secret, config, manifest.generation, replaced=manifest.replaced)
-    data_name = "" if ensemble == manifest.ensemble else ensemble
-    plan = msgspec.structs.replace(plan, data_name=data_name, is_first=manifest.is_first)
-    has_ended = _views([manifest.view], [data for _, data in finds if data.ensemble == ensemble])[-1].is_last
-    run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=manifest.view, has_ended=has_ended)
+    size, nodes, missing = put_together([metadata.view], [each for each in finds if each[1].ensemble == ensemble])
+    config = msgspec.structs.replace(msgspec.msgpack.decode(metadata.config, type=Config), storage=storage)
+    plan = Plan(name, metadata.ensemble, metadata.secret, config, metadata.generation, replaced=metadata.replaced)
+    data_name = "" if ensemble == metadata.ensemble else ensemble
+    plan = msgspec.structs.replace(plan, data_name=data_name, is_first=metadata.is_first)
+    has_ended = _views([metadata.view], [data for _, data in finds if data.ensemble == ensemble])[-1].is_last
+    run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=metadata.view, has_ended=has_ended)
     return run, lack or missing
 
 
@@ -303,7 +303,7 @@ def put_together(known: Collection[View], finds: Finds, present: Mapping[int, st
     acceptors = {index for data in by_node.values() for index in data.acceptors}
     acceptors.update(member.index for view in _needed(views, by_node, nodes) or views[-1:] for member in view.acceptors)
     replicas = {*views[-1].replicas, *(index for data in by_node.values() for index in data.replicas)}
-    size = Size(max(map(position_of, acceptors)) + 1, max(map(position_of, replicas)) + 1)
+    size = Size(max(map(ordinal_of, acceptors)) + 1, max(map(ordinal_of, replicas)) + 1)
     return RestartPlan(size, dict.fromkeys(sorted(acceptors | replicas), "") | nodes, lack)
 
 
@@ -322,13 +322,13 @@ def _all_votes(data: Iterable[NodeData]) -> list[Votes]:
     return [votes for each in data for votes in each.acceptors.values() if votes is not None]
 
 
-def _latest_manifest(data: Iterable[NodeData]) -> Manifest | None:
-    """Return the manifest of the acceptor that has voted for the highest slot, or None if no acceptor has a manifest.
+def _latest_metadata(data: Iterable[NodeData]) -> EnsembleMetadata | None:
+    """Return the metadata of the acceptor that has voted for the highest slot, or None if no acceptor has metadata.
 
     The other acceptors may have missed a restart that changed the settings.
     """
-    having = [votes for votes in _all_votes(data) if votes.manifest is not None]
-    return max(having, key=lambda votes: votes.next_slot).manifest if having else None
+    having = [votes for votes in _all_votes(data) if votes.metadata is not None]
+    return max(having, key=lambda votes: votes.next_slot).metadata if having else None
 
 
 def _indices(data: Iterable[NodeData]) -> set[int]:
@@ -360,7 +360,7 @@ def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], presen
             else:
                 worth[node] = (epoch, votes.commit, slot)
     nodes = [node for node in worth if worth[node] == max(worth.values())]
-    return present if present in nodes else nodes[position_of(index) % len(nodes)]
+    return present if present in nodes else nodes[ordinal_of(index) % len(nodes)]
 
 
 def _epoch_of(index: int, votes: Votes, newest: View) -> int:
@@ -435,7 +435,7 @@ def _moves_to_data(
     """
     by_node = _with_running_members(idle, present, reports)
     known = [report.view for report in reports if report.view is not None]
-    known += [data.manifest.view for data in idle.values() if data.manifest is not None]
+    known += [data.metadata.view for data in idle.values() if data.metadata is not None]
     if not known or not _lack(_views(known, by_node.values()), by_node, {i: n for i, n in present.items() if n}):
         return {}
     planned = put_together(known, list(by_node.items()), present)
@@ -477,7 +477,7 @@ def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
     Return their highest ``Plan.generation`` (0 if there are none), and their ids.
     """
     finds = _ask_nodes(storage, name).finds
-    generations = (data.manifest.generation for _, data in finds if data.manifest is not None)
+    generations = (data.metadata.generation for _, data in finds if data.metadata is not None)
     return max(generations, default=0), tuple(sorted({data.ensemble for _, data in finds}))
 
 
@@ -521,22 +521,22 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
         saved = ray.get(_on(node, _read).remote(directory))
     except ray.exceptions.RayError as error:
         raise ConfigurationError(f"Node {node} cannot read {directory}: {error}. Try again.") from error
-    manifest = _latest_manifest(data for _, data in finds)
+    metadata = _latest_metadata(data for _, data in finds)
     config = current.config if current is not None and has_begun else None
-    if config is None and manifest is not None:
-        config = msgspec.msgpack.decode(manifest.config, type=Config)
-    can_restart = manifest is not None and not put_together([manifest.view], finds).lack
+    if config is None and metadata is not None:
+        config = msgspec.msgpack.decode(metadata.config, type=Config)
+    can_restart = metadata is not None and not put_together([metadata.view], finds).lack
     return FoundState(msgspec.structs.replace(saved, config=config), f"{directory} on node {node:.8}", can_restart)
 
 
-def find_in_scratch(plan: Plan, known: SavedState) -> SavedState:
+def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
     """Return ``known``, or a later state from the snapshots and journals of a run without ``storage=``.
 
     Tasks read them, because Ray may not have been able to restart the members while the disk was full.
     """
     alive, boot = alive_nodes(), plan.boot(Role.REPLICA, 0)
     nodes = alive.keys() & gcs.find_layout(plan).nodes.values()
-    asked = {_on(n, _read_scratch).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
+    asked = {_on(n, _read_temp_dirs).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
     answers, silent = _answers(asked)
     for node, why in sorted(silent.items()):
         logger.warning("node %s may have a later state of %r, but %s", node, plan.name, why)
@@ -587,10 +587,10 @@ def usable(finds: Finds, able: Collection[str], data_name: str = "") -> Finds:
     Ensembles that a recovery has replaced are left out. So are data on other nodes that equal the data on an ``able``
     node, which happens when nodes share a disk. If a ``data_name`` is given, all other data are left out too.
     """
-    manifests = {data.ensemble: data.manifest for _, data in finds if data.manifest is not None}
-    latest = max((manifest.generation for manifest in manifests.values() if not manifest.is_first), default=0)
-    past = {ensemble for ensemble, manifest in manifests.items() if manifest.generation < latest}
-    past.update(ensemble for manifest in manifests.values() for ensemble in manifest.replaced)
+    metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
+    latest = max((metadata.generation for metadata in metadata_by_id.values() if not metadata.is_first), default=0)
+    past = {ensemble for ensemble, metadata in metadata_by_id.items() if metadata.generation < latest}
+    past.update(ensemble for metadata in metadata_by_id.values() for ensemble in metadata.replaced)
     finds = [(node, data) for node, data in finds if data.ensemble not in past and data_name in ("", data.ensemble)]
     first = [(node, data) for node, data in finds if node in able]
     held = [data for _, data in first]
@@ -733,9 +733,9 @@ def _reaches(root: Path) -> list[tuple[int, Path]]:
     return [(saved.next_slot, path) for path in directories if (saved := read_saved(path)) is not None]
 
 
-def _in_scratch(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Record]]]:
+def _in_temp_dirs(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Record]]]:
     """Return the replicas' snapshots on this node that are later than ``slot``, and the acceptors' records."""
-    run = boot.data_directory(str(scratch_of(session, node))).parent
+    run = boot.data_directory(str(temp_dir_of(session, node))).parent
     return [read_saved(path) for reach, path in _reaches(run) if reach > slot], read_all_votes(run)
 
 
@@ -747,5 +747,5 @@ _remote: Any = ray.remote
 _scan = _remote(num_cpus=0)(_scanned)
 _reach = _remote(num_cpus=0)(_reaches)
 _read = _remote(num_cpus=0)(read_saved)
-_read_scratch = _remote(num_cpus=0)(_in_scratch)
+_read_temp_dirs = _remote(num_cpus=0)(_in_temp_dirs)
 _here = _remote(num_cpus=0)(_answer)

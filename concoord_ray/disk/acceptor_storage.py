@@ -83,7 +83,7 @@ class _Account:
     identity: DataIdentity | None = None
     stored: Totals | None = None
     commit: int = 0
-    manifest: Manifest | None = None
+    metadata: EnsembleMetadata | None = None
     #: The last epoch that the acceptor has joined, -1 if none.
     epoch: int = -1
     rows: int = 0
@@ -104,8 +104,8 @@ class _Account:
             self.epoch = max(self.epoch, content.view.epoch)
         elif isinstance(content, DataIdentity):
             self.identity = content
-        elif isinstance(content, Manifest):
-            self.manifest = content
+        elif isinstance(content, EnsembleMetadata):
+            self.metadata = content
         elif isinstance(content, Totals):
             self.stored, self.commit = content, content.commit
 
@@ -203,9 +203,9 @@ class DurableStorage:
         return self._account.epoch
 
     @property
-    def manifest(self) -> Manifest | None:
+    def metadata(self) -> EnsembleMetadata | None:
         """The record by which a restart from disk finds the ensemble; None until it is written."""
-        return self._account.manifest
+        return self._account.metadata
 
     @property
     def is_intact(self) -> bool:
@@ -219,13 +219,13 @@ class DurableStorage:
         Raises ``StorageError`` on failure, and this storage then works as before. It also raises if the directory was
         moved and not deleted: there would be two copies, and the older one would lack later promises (Rule P2).
         """
-        directory, manifest = self.directory, self._account.manifest
+        directory, metadata = self.directory, self._account.metadata
         if not self._lock.is_in_place() and (not self._lock.is_removed() or is_locked(directory)):
             raise StorageError(f"{directory} was moved, or other files have taken its place")
         copy = directory.with_name(f"{directory.name}.copy")
         shutil.rmtree(copy, ignore_errors=True)
         with closing(self.open(copy, **msgspec.structs.asdict(self._identity))) as storage:
-            storage.append([*([] if manifest is None else [manifest]), *self.load()])
+            storage.append([*([] if metadata is None else [metadata]), *self.load()])
         return copy
 
     def replaced_by(self, copy: Path) -> DurableStorage:
@@ -247,7 +247,7 @@ class DurableStorage:
         contents = (
             _content(self._path, row) for row in self._database.rows() if not self._account.is_dropped(*row.key())
         )
-        return [content for content in contents if not isinstance(content, (DataIdentity, Manifest, Totals))]
+        return [content for content in contents if not isinstance(content, (DataIdentity, EnsembleMetadata, Totals))]
 
     def append(self, records: Sequence[Stored]) -> None:
         """Write ``records``, all or none. They are durable when this returns.
@@ -359,7 +359,7 @@ class Votes(msgspec.Struct, frozen=True):
     incarnation: int
     #: The number of commits. If there are two copies of the data, the one with fewer commits is out of date.
     commit: int
-    manifest: Manifest | None
+    metadata: EnsembleMetadata | None
     #: The views that the acceptor has joined. Empty if no view ever included it.
     joined: tuple[View, ...]
     proposed: tuple[Proposal, ...]
@@ -399,7 +399,7 @@ def read_votes(directory: Path) -> Votes | None:
     return Votes(
         mark.identity.incarnation,
         account.commit,
-        account.manifest,
+        account.metadata,
         tuple(view for view in joined if not account.is_dropped(Kind.JOINED, 0, view.epoch)),
         tuple(
             Proposal(record.pvalue.ballot, view)
@@ -568,7 +568,7 @@ class DataIdentity(msgspec.Struct, frozen=True, array_like=True, tag_field="type
     incarnation: int
 
 
-class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=102):
+class EnsembleMetadata(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=102):
     """Everything that is needed to restart the ensemble from disk, after Ray's records of it are gone.
 
     An acceptor writes it before it answers anybody, so a majority of the acceptors has it if anything was acknowledged.
@@ -592,7 +592,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag_field="type", t
     is_first: bool = False
 
     def __repr__(self) -> str:
-        return f"<manifest of {self.name!r} ({self.ensemble}), generation {self.generation}>"  # Without the secret.
+        return f"<metadata of {self.name!r} ({self.ensemble}), generation {self.generation}>"  # Without the secret.
 
 
 class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
@@ -609,7 +609,7 @@ class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag
 
 
 #: The records that an acceptor gives to its storage.
-Stored = Union[Record, Manifest]
+Stored = Union[Record, EnsembleMetadata]
 Content = Union[Stored, DataIdentity, Totals]
 
 
@@ -622,7 +622,7 @@ _KEYS: dict[type[Content], Callable[[Any], tuple[int, int, int]]] = {
     Joined: lambda record: Key(Kind.JOINED, 0, record.view.epoch),
     Truncated: lambda _: Key(Kind.TRUNCATED),
     DataIdentity: lambda _: Key(Kind.IDENTITY),
-    Manifest: lambda _: Key(Kind.MANIFEST),
+    EnsembleMetadata: lambda _: Key(Kind.METADATA),
     Totals: lambda _: TOTALS,
 }
 

@@ -13,7 +13,7 @@ and the previous snapshot is tried. That older snapshot is just as valid, and on
 
 A **seed** is the snapshot that an ensemble is to begin with, written before its first view is decided. That start may
 fail, so a seed alone does not show that the ensemble ever ran. Once the view is decided, the replica renames the seed
-to an ordinary snapshot. A disk scan counts a seed if any node has the ensemble's manifest.
+to an ordinary snapshot. A disk scan counts a seed if any node has the ensemble's metadata.
 """
 
 from __future__ import annotations

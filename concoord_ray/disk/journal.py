@@ -39,7 +39,7 @@ from zlib import crc32
 import msgspec
 
 from concoord_ray.disk.files import machine_faults
-from concoord_ray.disk.temp_storage import ScratchDirectory, tail_of
+from concoord_ray.disk.temp_storage import TempDirectory, tail_of
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Accepted, Joined, Record, Truncated
 from concoord_ray.thread_pool import ThreadPool
@@ -106,8 +106,8 @@ class Journal:
         """
         self.directory = directory
         self._limits = limits
-        self._scratch = ScratchDirectory(directory)
-        self._file = _JournalFile(self._scratch, limits.reserved_bytes)
+        self._temp_dir = TempDirectory(directory)
+        self._file = _JournalFile(self._temp_dir, limits.reserved_bytes)
         self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
         place = "" if os.path.lexists(tail_of(directory, "")) else shared_memory
@@ -122,7 +122,7 @@ class Journal:
         self._found: list[Record] = []
         self._is_closed = False
         try:
-            if self._scratch.fault or not self._resume():
+            if self._temp_dir.fault or not self._resume():
                 self._begin()
         except BaseException:
             self._file.close()
@@ -134,7 +134,7 @@ class Journal:
     @property
     def fault(self) -> str:
         """Why the records do not reach the disk at the moment; empty if they do."""
-        return self._scratch.fault
+        return self._temp_dir.fault
 
     def load(self) -> list[Record]:
         """Return the records that the journal had when it was opened, in the order of writing. Call this only once."""
@@ -159,7 +159,7 @@ class Journal:
     def tick(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Write the backlog, check the files, and repeat what has failed. Call it a few times a second."""
         self._collect(0.0)
-        self._scratch.notice_stall()
+        self._temp_dir.notice_stall()
         if self._backlog or self._needs_rewrite or time.monotonic() >= self._check_at_s:
             self._start(everything)
 
@@ -177,7 +177,7 @@ class Journal:
             self._file.rewrite(self._tail.incarnation, 0, ())
             self._begin_tail()
         except (OSError, StorageError) as error:
-            self._scratch.failed(error)
+            self._temp_dir.failed(error)
             self._needs_rewrite = True
 
     def _begin_tail(self) -> None:
@@ -218,7 +218,7 @@ class Journal:
 
     def _make_room(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Keep the thread busy. If the newest frame would open a gap, wait for the thread."""
-        if self._collect(0.0) or not self._scratch.fault:  # After an error, the next attempt waits for a tick.
+        if self._collect(0.0) or not self._temp_dir.fault:  # After an error, the next attempt waits for a tick.
             self._start(everything)
         if self._has_gap():
             return
@@ -226,8 +226,8 @@ class Journal:
         while self._end - self._written > self._tail.size_bytes:
             self._start(everything)
             if not self._collect(max(0.0, until_s - time.monotonic())):
-                if not self._scratch.fault:
-                    self._scratch.failed(TimeoutError("the disk does not keep up"))
+                if not self._temp_dir.fault:
+                    self._temp_dir.failed(TimeoutError("the disk does not keep up"))
                 self._enlarge_ring()
                 return
 
@@ -273,7 +273,7 @@ class Journal:
         self._backlog = job.pieces + self._backlog
         if self._file.is_open and job.is_rewrite:  # The old file goes on, and may have space reserved.
             return True
-        self._scratch.failed(error)
+        self._temp_dir.failed(error)
         self._needs_rewrite |= not self._file.is_open
         if job.is_rewrite:
             self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
@@ -288,10 +288,10 @@ class Journal:
             if self._tail.size_bytes > self._limits.ring_bytes >= 2 * (self._end - self._written):
                 self._tail.resize(self._limits.ring_bytes, self._written)
         except OSError as error:
-            self._scratch.failed(error, self._tail.path)
+            self._temp_dir.failed(error, self._tail.path)
         else:
             if not self._has_gap():
-                self._scratch.fault = ""
+                self._temp_dir.fault = ""
 
 
 class _JournalFile:
@@ -301,11 +301,11 @@ class _JournalFile:
     with records, and an empty frame. The journal's frames from that position on follow.
     """
 
-    def __init__(self, scratch: ScratchDirectory, reserved_bytes: int) -> None:
+    def __init__(self, temp_dir: TempDirectory, reserved_bytes: int) -> None:
         #: The size of the state in the last rewrite.
         self.state_bytes = 0
-        self._scratch = scratch
-        self._path = scratch.path / JOURNAL_NAME
+        self._temp_dir = temp_dir
+        self._path = temp_dir.path / JOURNAL_NAME
         self._reserved_bytes = reserved_bytes
         self._descriptor = -1
         #: A frame's offset in the file, less its position.
@@ -322,7 +322,7 @@ class _JournalFile:
 
     def append(self, position: int, pieces: Sequence[bytes]) -> None:
         """Write frames. If the file was removed, close it and raise; after other errors, a retry is safe."""
-        with self._scratch.timed():
+        with self._temp_dir.timed():
             if not self._is_in_place():
                 self._let_go()
                 raise FileNotFoundError("it was removed")
@@ -330,23 +330,23 @@ class _JournalFile:
 
     def compact(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
         """Rewrite the file, unless the new one could not reserve its space. After an error the old one goes on."""
-        with self._scratch.timed():
-            for aside in self._scratch.path.glob(f"{JOURNAL_NAME}.before-*"):  # The log has gone on without it.
+        with self._temp_dir.timed():
+            for aside in self._temp_dir.path.glob(f"{JOURNAL_NAME}.before-*"):  # The log has gone on without it.
                 aside.unlink()
-            self._scratch.require_room(_size_of(state) + self._reserved_bytes)
+            self._temp_dir.require_room(_size_of(state) + self._reserved_bytes)
             self.rewrite(incarnation, position, state)
 
     def replace(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
         """Rewrite a file that cannot be continued."""
-        with self._scratch.timed():
+        with self._temp_dir.timed():
             self._let_go()
-            self._scratch.lock()
-            self._scratch.require_room(_size_of(state))
+            self._temp_dir.lock()
+            self._temp_dir.require_room(_size_of(state))
             self.rewrite(incarnation, position, state)
 
     def rewrite(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
         """Replace the file by one with the state at ``position``. The old one stays until the new one is complete."""
-        self._scratch.lock()
+        self._temp_dir.lock()
         with _replacing(self._path) as descriptor:
             self.state_bytes = _write(descriptor, 0, _state_pieces(incarnation, position, state))
         self._let_go()
@@ -356,7 +356,7 @@ class _JournalFile:
     def close(self) -> None:
         """Close the file, and unlock the directory."""
         self._let_go()
-        self._scratch.close()
+        self._temp_dir.close()
 
     def _let_go(self) -> None:
         descriptor, self._descriptor = self._descriptor, -1
@@ -364,13 +364,13 @@ class _JournalFile:
             os.close(descriptor)
 
     def _is_in_place(self) -> bool:
-        return _is_at(os.fstat(self._descriptor), self._path) and self._scratch.is_locked_here
+        return _is_at(os.fstat(self._descriptor), self._path) and self._temp_dir.is_locked_here
 
     def _reserve(self, offset: int) -> None:
         """Reserve space after ``offset``, but never the last of the disk. Without it, writes may still succeed."""
         if sys.platform != "darwin":  # It has no such call.
             with contextlib.suppress(OSError):
-                self._scratch.require_room(self._reserved_bytes)
+                self._temp_dir.require_room(self._reserved_bytes)
                 os.posix_fallocate(self._descriptor, offset, self._reserved_bytes)
 
 

@@ -63,7 +63,7 @@ class Kind(IntEnum):
     ACCEPTED = 3
     TOTALS = 4
     PROMISED = 5
-    MANIFEST = 6
+    METADATA = 6
 
 
 class Key(NamedTuple):

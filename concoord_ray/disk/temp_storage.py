@@ -55,7 +55,7 @@ _TAIL_PREFIX = "concoord-tail-"
 _ABANDONED_S = 3600.0
 
 
-def scratch_of(session: Path, node_id: str) -> Path:
+def temp_dir_of(session: Path, node_id: str) -> Path:
     """Return the directory for the data of all ensembles on a node, given the directory of its Ray session."""
     return session / f"concoord-{socket.gethostname()}-{node_id}"
 
@@ -87,14 +87,14 @@ def sweep(session: Path, dead_nodes: Collection[str], shared_memory: str) -> Non
     A node has ended if it is in ``dead_nodes``, or if its Ray session has no running raylet. All Ray sessions in the
     parent directory of ``session`` are searched.
     """
-    for scratch in session.parent.glob("session_2*/concoord-*"):  # Not the link ``session_latest``.
-        node_id = scratch.name.rpartition("-")[2]
-        if scratch != scratch_of(scratch.parent, node_id):  # It is another machine's, whose raylet cannot be probed.
+    for temp_dir in session.parent.glob("session_2*/concoord-*"):  # Not the link ``session_latest``.
+        node_id = temp_dir.name.rpartition("-")[2]
+        if temp_dir != temp_dir_of(temp_dir.parent, node_id):  # It is another machine's, whose raylet cannot be probed.
             continue
         with contextlib.suppress(OSError):  # It is another user's, or another member has just deleted it.
-            has_ended = node_id in dead_nodes or not _has_raylet(scratch.parent)
-            if has_ended and not any(is_locked(lock.parent) for lock in scratch.glob(f"*/*/{LOCK_NAME}")):
-                delete(scratch, shared_memory)
+            has_ended = node_id in dead_nodes or not _has_raylet(temp_dir.parent)
+            if has_ended and not any(is_locked(lock.parent) for lock in temp_dir.glob(f"*/*/{LOCK_NAME}")):
+                delete(temp_dir, shared_memory)
     for tail in Path(shared_memory).glob(f"{_TAIL_PREFIX}*") if shared_memory else ():
         with contextlib.suppress(OSError):
             if time.time() - tail.stat().st_mtime > _ABANDONED_S:  # Somebody else has deleted its directory.
@@ -110,8 +110,8 @@ def _has_raylet(session: Path) -> bool:
     return False
 
 
-class ScratchDirectory:
-    """One member's directory, ``SCRATCH/RUN/MEMBER``, which this process has locked unless there is a ``fault``.
+class TempDirectory:
+    """One member's directory, ``TEMP_DIR/RUN/MEMBER``, which this process has locked unless there is a ``fault``.
 
     One thread at a time may use the disk. Another may call ``notice_stall`` and ``failed``, which do not.
     """
@@ -145,11 +145,11 @@ class ScratchDirectory:
             if self.is_locked_here:
                 return
             self.close()
-            scratch = self.path.parents[1]
-            scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
-            found = scratch.lstat()
+            temp_dir = self.path.parents[1]
+            temp_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            found = temp_dir.lstat()
             if found.st_uid != os.geteuid() or found.st_mode & 0o077:  # Anybody may write to Ray's directories.
-                raise StorageFailed(f"{scratch} is not private to this user. Remove it.")
+                raise StorageFailed(f"{temp_dir} is not private to this user. Remove it.")
             self.path.mkdir(parents=True, exist_ok=True)
             self._lock = DirectoryLock(self.path)
 
@@ -197,12 +197,12 @@ class ScratchDirectory:
             return any(path.name != LOCK_NAME and path.stat().st_size > 0 for path in paths)
 
 
-class ScratchSnapshots:
+class TempSnapshots:
     """A replica's newest snapshot, with the methods of ``SnapshotFiles``. One thread at a time may use it."""
 
     def __init__(self, directory: Path, *, ensemble: str) -> None:
         self.directory = directory
-        self.scratch = ScratchDirectory(directory)
+        self.temp_dir = TempDirectory(directory)
         self._ensemble = ensemble
         #: The path and size of the last snapshot. After a fault, there may be no file at that path.
         self._last: tuple[Path, int] | None = None
@@ -226,52 +226,52 @@ class ScratchSnapshots:
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> bool:
         """Write the snapshot at ``slot``, and delete all others. Return whether that succeeded; if not, set a fault."""
-        path, scratch = snapshot_path(self.directory, slot), self.scratch
+        path, temp_dir = snapshot_path(self.directory, slot), self.temp_dir
         self._last = path, len(data)
         blocks = blocks_of(file_pieces(data, ensemble=self._ensemble, slot=slot))
         try:
-            with scratch.timed(), machine_faults(path):
-                scratch.lock()
-                replace_file(path, scratch.with_progress(blocks), is_synced=False)
+            with temp_dir.timed(), machine_faults(path):
+                temp_dir.lock()
+                replace_file(path, temp_dir.with_progress(blocks), is_synced=False)
                 self._delete_all_but(path)
         except StorageError as error:
-            scratch.failed(error)
+            temp_dir.failed(error)
             return False
-        scratch.fault = ""
+        temp_dir.fault = ""
         return True
 
     write_seed = write
 
     def needs_repair(self) -> bool:
         """Return whether the last snapshot is missing, and there is room to write it again. Call it regularly."""
-        scratch = self.scratch
-        with scratch.timed():
+        temp_dir = self.temp_dir
+        with temp_dir.timed():
             if self._last is None:
-                if scratch.fault and self._has_room(0):
-                    scratch.fault = ""
+                if temp_dir.fault and self._has_room(0):
+                    temp_dir.fault = ""
                 return False
             path, size_bytes = self._last
-            if not scratch.fault and not os.path.exists(path):
-                scratch.failed(FileNotFoundError("it was removed"))
-            return bool(scratch.fault) and self._has_room(size_bytes)
+            if not temp_dir.fault and not os.path.exists(path):
+                temp_dir.failed(FileNotFoundError("it was removed"))
+            return bool(temp_dir.fault) and self._has_room(size_bytes)
 
     def close(self) -> None:
         """Unlock the directory."""
-        self.scratch.close()
+        self.temp_dir.close()
 
     def _has_room(self, size_bytes: int) -> bool:
         """Return whether the directory can be used again, and its disk has room for so many bytes."""
         try:
-            self.scratch.lock()
-            self.scratch.require_room(size_bytes)
+            self.temp_dir.lock()
+            self.temp_dir.require_room(size_bytes)
         except (StorageError, OSError) as error:
-            self.scratch.failed(error)
+            self.temp_dir.failed(error)
             return False
         return True
 
     def _newest_first(self) -> list[Path]:
         with machine_faults(self.directory):
-            return newest_first(self.directory) if self.scratch.is_locked_here else []
+            return newest_first(self.directory) if self.temp_dir.is_locked_here else []
 
     def _delete_all_but(self, kept: Path) -> None:
         """Delete snapshots, and the partial files of a process that died while it wrote one."""

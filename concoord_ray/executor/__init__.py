@@ -11,14 +11,14 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 2. It dies twice in one place, or its marker stands still for ``method_timeout_s``, or it takes too much memory
    (``roles.memory_monitor``). ``roles.supervisor`` wakes the standby, replays the log up to that slot, and waits.
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
-   Otherwise the leader proposes a verdict, "this object is quarantined from slot s, entry i"
+   Otherwise the leader proposes a fault record, "this object is quarantined from slot s, entry i"
    (``serving.quarantine_proposals``).
-4. Each replica finds the verdict ahead in its log, and goes on. ``machine.quarantine`` suspends the object just before
-   that entry, in its last good state. A replica that is past the slot rolls back, or takes another's snapshot.
+4. Each replica finds the fault record ahead in its log, and goes on. ``machine.quarantine`` suspends the object just
+   before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's snapshot.
 
-A fault in a read, in a snapshot or in a comparison of states leads to a verdict too, which holds from its own slot.
-Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group whose
-state cannot be saved, loaded or replayed is frozen as a whole (``machine.quarantine_modes``).
+A fault in a read, in a snapshot or in a comparison of states leads to a fault record too, which holds from its own
+slot. Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group
+whose state cannot be saved, loaded or replayed is frozen as a whole (``machine.quarantine_modes``).
 
 A method that is only slow is found by sampling the marker at each tick (``roles.slow_log``). The leader tells its
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another

@@ -15,7 +15,7 @@ from concoord_ray.machine.quarantine_modes import is_frozen
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OUTSIDE_LOG, Verdict, decode_batch
+from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultRecord, decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,
@@ -71,7 +71,7 @@ class RequestHandler:
         if job.values:
             until_s = time.monotonic() + _JOB_S
             for value in job.values:
-                machine.apply_batch(state.next_slot, decode_batch(value), job.verdicts)
+                machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records)
                 if job.replied and (logged := job.replied.get(state.next_slot - 1)):
                     machine.check_replies(logged)
                 if state.next_slot < end and time.monotonic() > until_s:
@@ -116,13 +116,13 @@ class RequestHandler:
         respond(Saved(machine.next_slot, omitted, faults, list(warned.values())))
 
 
-def _fault_of(error: BaseException) -> Verdict:
+def _fault_of(error: BaseException) -> FaultRecord:
     """Return the fault for an exception that has stopped the executor. It names the object to blame, if any."""
     if type(error) is CannotExecute:
         return error.fault
     if type(error) is SnapshotUnusable:
-        return Verdict((), "", str(error))
+        return FaultRecord((), "", str(error))
     at = MARKER.position()
     if at.object_id and (at.slot, at.entry) == (MARKER.slot, MARKER.entry):
         return at.fault(f"raised {type(error).__name__}: {text_of(error)}")
-    return Verdict((), "", "".join(traceback.format_exception(error)))
+    return FaultRecord((), "", "".join(traceback.format_exception(error)))

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import as_completed
 
 from concoord_ray.archive.chain import time_text
-from concoord_ray.archive.manifest import ChainLink, Contact, LinkKind
+from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.archive_requests import chain_of, tell_replicas
 from concoord_ray.cluster.gcs import Plan
@@ -42,10 +42,10 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
         pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.
 
 
-def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:
+def tell_of_start(plan: Plan, last: Manifest, state: Restored) -> None:
     """Log where a run continues from the archive, whether calls may be lost, and which data on disk it ignores."""
     chain = chain_of(plan)
-    if last.kind is LinkKind.RELEASE:
+    if last.kind is ManifestKind.RELEASE:
         logger.info("%r continues from %s, at %s", plan.name, chain, state.end)
     else:
         logger.warning(
@@ -60,13 +60,13 @@ def tell_of_start(plan: Plan, last: ChainLink, state: Restored) -> None:
 
 
 @contextlib.contextmanager
-def callers_waiting(plan: Plan, after_link: int) -> Iterator[None]:
+def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
     """During a block that gets the state for a claim, have the run's replicas tell clients that it makes progress."""
     is_done = threading.Event()
 
     def keep_telling() -> None:
         while not is_done.wait(_PROGRESS_INTERVAL_S):
-            tell_replicas(plan, "expect_seed", after_link)
+            tell_replicas(plan, "expect_seed", after_manifest)
 
     threading.Thread(target=keep_telling, name="concoord-progress", daemon=True).start()
     try:
@@ -75,13 +75,13 @@ def callers_waiting(plan: Plan, after_link: int) -> Iterator[None]:
         is_done.set()
 
 
-def claim(plan: Plan, previous: ChainLink | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:
+def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:
     """Make the run the owner of its archive, before it serves (Rule A3). Safe to repeat, from any process.
 
     The run begins with ``state``. If ``state`` is None, a run that has a first view continues from the nodes' disks,
     and any other run begins empty.
 
-    Raises Overtaken if another run has written the link after ``previous``.
+    Raises Overtaken if another run has written the manifest after ``previous``.
     """
     chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
     seed, is_restart = b"" if state is None else state.seed, state is None and gcs.find_view(plan) is not None

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import ChainLink, LinkKind, Successor
+from concoord_ray.archive.manifest import Manifest, ManifestKind, Successor
 from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
@@ -42,7 +42,7 @@ from concoord_ray.archive.ownership import (
     Wait,
     next_step,
 )
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, retry_missing_code, unloaded, unobserved
@@ -105,19 +105,19 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
             return _with_record(Run(planned), record, step, seen.last)
         assert seen.last is not None
         now = Observation(observer, None, until_s)
-        is_same_run = now.last and now.last.owner == seen.last.owner and now.last.kind is not LinkKind.RELEASE
+        is_same_run = now.last and now.last.owner == seen.last.owner and now.last.kind is not ManifestKind.RELEASE
         is_in_vain = is_same_run and (now.is_silent or _has_other_url(seen.last, config.archive)) and now.owner_answers
         if is_in_vain or time.monotonic() > until_s:
             raise _unanswered(observer, seen.last)
     return None
 
 
-def _has_other_url(link: ChainLink, url: str) -> bool:
-    """Return whether a link was written to another URL. It has been copied, unless both are names of one place."""
-    return link.owner.url not in ("", url)
+def _has_other_url(manifest: Manifest, url: str) -> bool:
+    """Return whether a manifest was written to another URL. It has been copied, unless both are names of one place."""
+    return manifest.owner.url not in ("", url)
 
 
-def _unanswered(observer: Observer, last: ChainLink) -> ConfigurationError:
+def _unanswered(observer: Observer, last: Manifest) -> ConfigurationError:
     """Return the error for an owner that runs, and has not answered a request to join."""
     name, url = observer.name, observer.config.archive
     verdict = f"is a copy of {last.owner.url}/{name}" if _has_other_url(last, url) else "may be a copy of an archive"
@@ -190,11 +190,11 @@ def _refusal(observer: Observer, seen: Observation) -> str:
     )
 
 
-def _hosts(link: ChainLink) -> str:
-    return ", ".join(sorted({each.host for each in link.members}))
+def _hosts(manifest: Manifest) -> str:
+    return ", ".join(sorted({each.host for each in manifest.members}))
 
 
-def _inherited(config: Config, given: Mapping[str, Any], last: ChainLink) -> Config:
+def _inherited(config: Config, given: Mapping[str, Any], last: Manifest) -> Config:
     """Return ``config`` with the limits and timeouts of the run that wrote ``last``, except for those in ``given``."""
     names = (Config.__struct_fields__ & last.owner.settings.keys()) - {*given, *_OF_CLUSTER}
     return replace(config, **{name: getattr(last.owner.config, name) for name in names})
@@ -207,12 +207,12 @@ def _generation(step: Begin, *known: int) -> int:
     return next_generation(time.time(), (step.above_generation, *known))
 
 
-def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: ChainLink | None) -> Run:
+def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: Manifest | None) -> Run:
     return run.at(ownership.begun(record, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
 
 
 def _plan_of(
-    step: Begin, name: str, config: Config, cluster: str, secret: bytes, last: ChainLink | None, until_s: float
+    step: Begin, name: str, config: Config, cluster: str, secret: bytes, last: Manifest | None, until_s: float
 ) -> Plan | None:
     """Return the plan of the run that ``step`` begins, or None if the owner has not handed over its secret.
 
@@ -246,26 +246,28 @@ def _plan_of(
     return Plan(*identity, None, replaced, data_name, cluster, is_first=step.source is Source.NOTHING)
 
 
-def _join(chain: Chain, url: str, link: ChainLink, part: OwnershipState) -> bytes:
-    """Ask a link's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
+def _join(chain: Chain, url: str, manifest: Manifest, part: OwnershipState) -> bytes:
+    """Ask a manifest's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
     from concoord_ray.archive.join_requests import JoinRequest  # noqa: PLC0415  # Its ciphers would slow every start.
 
-    timeout_s = _COPY_TIMEOUT_S if _has_other_url(link, url) else _ANSWER_TIMEOUT_S
-    join_request, until_s = JoinRequest(chain.bucket, link.owner.run_id), time.monotonic() + timeout_s
-    owner, ask_at_s = link.owner, 0.0
+    timeout_s = _COPY_TIMEOUT_S if _has_other_url(manifest, url) else _ANSWER_TIMEOUT_S
+    join_request, until_s = JoinRequest(chain.bucket, manifest.owner.run_id), time.monotonic() + timeout_s
+    owner, ask_at_s = manifest.owner, 0.0
     while (secret := join_request.secret()) is None:
         if time.monotonic() >= ask_at_s:
-            if ask_at_s and (time.monotonic() > until_s or not claiming.members_answer(link.members, owner.ensemble)):
+            if ask_at_s and (
+                time.monotonic() > until_s or not claiming.members_answer(manifest.members, owner.ensemble)
+            ):
                 return b""
             join_request.ask()
             ask_at_s = time.monotonic() + _ASK_AGAIN_S
-        if (link := chain.after(link)).kind is LinkKind.RELEASE or link.owner != owner:
+        if (manifest := chain.after(manifest)).kind is ManifestKind.RELEASE or manifest.owner != owner:
             return b""
         time.sleep(_ROUND_S / 2)
     more = "It takes over when that cluster ends; with init(takeover=False) or CONCOORD_TAKEOVER=0 it would only call."
     logger.warning(
         "this cluster joins the ensemble of %s (%s) as a %s. It runs on %s, in the cluster whose head is %s. %s",
-        *(chain, owner.ensemble, part.value, _hosts(link), join_request.head),
+        *(chain, owner.ensemble, part.value, _hosts(manifest), join_request.head),
         more if part is OwnershipState.GUEST else "It never takes over.",
     )
     return secret
@@ -381,8 +383,8 @@ class Controller:
         if isinstance(step, ClaimAfter):
             self._attempts += 1
             is_hopeful = self._attempts <= _HOPEFUL_CLAIMS
-            with claiming.callers_waiting(run.plan, step.after_link) if is_hopeful else contextlib.nullcontext():
-                self._claim(run, step.after_link, seen.last, until_s)
+            with claiming.callers_waiting(run.plan, step.after_manifest) if is_hopeful else contextlib.nullcontext():
+                self._claim(run, step.after_manifest, seen.last, until_s)
         elif isinstance(step, Release):
             archive_requests.end_run(run.plan, step.successor)
             if run.is_owner:
@@ -480,11 +482,11 @@ class Controller:
         if gcs.change_ownership(run, replace(run.ownership, desired=DesiredState.LEAVE)):
             members.destroy(run.plan)
 
-    def _claim(self, run: Run, after_link: int, last: ChainLink | None, until_s: float) -> None:
+    def _claim(self, run: Run, after_manifest: int, last: Manifest | None, until_s: float) -> None:
         assert run.ownership is not None
         plan, chain, saved = run.plan, self._observer.chain, self._saved
         is_locked_here = last is not None and last.owner.run_id == plan.run_id
-        previous = chain.read(after_link) if is_locked_here and after_link else last
+        previous = chain.read(after_manifest) if is_locked_here and after_manifest else last
         is_restored = previous is not None and run.ownership.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
             saved = chain.state(previous)
@@ -495,7 +497,7 @@ class Controller:
             logger.info("%s", error)
             return
         if self._restored is not None and self._restored.has_quarantines:
-            retry_missing_code(attachment_to(plan.name, plan.ensemble).client)
+            retry_missing_code(connection_to(plan.name, plan.ensemble).client)
         if previous is not None and is_restored and self._restored is not None:
             claiming.tell_of_start(plan, previous, self._restored)
 

@@ -97,7 +97,7 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
 
 
 def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
-    """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first link."""
+    """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first manifest."""
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
         with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.

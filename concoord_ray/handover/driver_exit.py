@@ -18,8 +18,8 @@ from collections.abc import Iterator
 
 import ray
 
-from concoord_ray.archive.manifest import LinkKind
-from concoord_ray.caller.ensemble_connection import attachments, detach
+from concoord_ray.archive.manifest import ManifestKind
+from concoord_ray.caller.ensemble_connection import connections, detach
 from concoord_ray.cluster import actors, archive_requests, gcs
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.settings import variable_of
@@ -65,7 +65,7 @@ def leave() -> None:
     context = ray.get_runtime_context()
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
     is_observer = context.namespace == gcs.NAMESPACE
-    attached = [each for each in attachments() if each.plan.config.archive and each.is_usable()]
+    attached = [each for each in connections() if each.plan.config.archive and each.is_usable()]
     for each in () if is_observer else attached:  # This needs no Ray, which the same signal may be ending.
         with _logged(f"ends before the archive of {each.plan.name!r} has its calls"):
             if not _is_released(each.plan):
@@ -105,7 +105,7 @@ def _logged(failure: str) -> Iterator[None]:
 
 def _is_released(plan: Plan) -> bool:
     """Return whether the archive's last owner has ended in order, so that the archive has every call."""
-    return (last := archive_requests.chain_of(plan).last()) is not None and last.kind is LinkKind.RELEASE
+    return (last := archive_requests.chain_of(plan).last()) is not None and last.kind is ManifestKind.RELEASE
 
 
-atexit.register(leave)  # It runs before the handlers of Ray and of the attachments, which were registered earlier.
+atexit.register(leave)  # It runs before the handlers of Ray and of the connections, which were registered earlier.

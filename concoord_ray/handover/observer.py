@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from typing_extensions import override
 
 from concoord_ray.archive.chain import Chain, time_text
-from concoord_ray.archive.manifest import ChainLink, Successor
+from concoord_ray.archive.manifest import Manifest, Successor
 from concoord_ray.archive.ownership import DesiredState, Facts, Reason, Writing
-from concoord_ray.caller.ensemble_connection import attachment_to, cluster_label
+from concoord_ray.caller.ensemble_connection import cluster_label, connection_to
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.cluster import archive_requests, gcs
 from concoord_ray.cluster.gcs import Plan, Run
@@ -39,7 +39,7 @@ _LISTED, _NAMED = 10_000, 10
 _SUCCESSOR_TIMEOUTS = 20
 
 
-def find_stopped(name: str, config: Config, until_s: float, last: ChainLink | None = None) -> Run | None:
+def find_stopped(name: str, config: Config, until_s: float, last: Manifest | None = None) -> Run | None:
     """Return the run that the nodes' disks can restart, if any. Otherwise wait until there are nodes for a new one."""
     size = Size(config.acceptors, config.replicas)
     while True:
@@ -70,7 +70,7 @@ def find_ready_guest(plan: Plan) -> Successor | None:
 
 
 class Observer:
-    """Remembers, from one look to the next, the last link and since when things have been as they are."""
+    """Remembers, from one look to the next, the last manifest and since when things have been as they are."""
 
     def __init__(self, name: str, config: Config) -> None:
         self.name = name
@@ -81,22 +81,22 @@ class Observer:
         #: That run's directory, which saves asking its replicas while all is well.
         self.watch: DirectoryWatch | None = None
         self.drained_since_s: float | None = None
-        self._last: ChainLink | None = None
+        self._last: Manifest | None = None
         self._last_since_s = 0.0
 
     @property
     def is_silent(self) -> bool:
-        """Whether the link that ``read_last`` has returned no longer shows that its owner is alive."""
+        """Whether the manifest that ``read_last`` has returned no longer shows that its owner is alive."""
         return self._last is not None and self._last.is_stale(time.monotonic() - self._last_since_s)
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the last link has been silent for longer than any successor may take."""
+        """Whether the last manifest has been silent for longer than any successor may take."""
         watched_s = time.monotonic() - self._last_since_s
         return self._last is not None and self._last.is_stale(watched_s / _SUCCESSOR_TIMEOUTS)
 
-    def read_last(self) -> ChainLink | None:
-        """Return the last link. Raises ArchiveUnavailable or StorageCorrupt.
+    def read_last(self) -> Manifest | None:
+        """Return the last manifest. Raises ArchiveUnavailable or StorageCorrupt.
 
         A failure starts the watch for silence again, because the owner may not have reached the bucket either. A silent
         chain is listed, since it may have been deleted and begun anew.
@@ -123,7 +123,7 @@ class Observation(Facts):
 
     @cached_property
     @override
-    def last(self) -> ChainLink | None:
+    def last(self) -> Manifest | None:
         return self._observer.read_last()
 
     @cached_property
@@ -160,7 +160,7 @@ class Observation(Facts):
 
     @cached_property
     def on_disks(self) -> Run | None:
-        """The run of the last link, if the nodes' disks can restart it."""
+        """The run of the last manifest, if the nodes' disks can restart it."""
         return find_stopped(self._observer.name, self._observer.config, self._until_s, self.last)
 
     @property
@@ -209,7 +209,7 @@ class Observation(Facts):
     def _uses(self) -> Uses | None:
         """The ensemble's report of its holders, None if it does not answer."""
         try:
-            client = attachment_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
+            client = connection_to(self._plan.name, self._plan.ensemble, self._plan.clients_id).client
             return all_uses(partial(client.call, readonly=True), ListUses(_LISTED), decode_uses)
         except ConcoordError:
             return None

@@ -46,10 +46,10 @@ from concoord_ray.protocol.commands import (
     Entry,
     ExpireSession,
     FaultKind,
+    FaultRecord,
     OpenSession,
     Outcome,
     ReplyDigests,
-    Verdict,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied, Expiry
@@ -203,7 +203,9 @@ class Calls(TableEffects):
             error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
             cause = f"returned when it was called, and raises when it is replayed: {error}"
             slot, entry = self.state.next_slot, self.marker.entry
-            self.applied.raised.append(Verdict((object_id,), method, cause, slot, entry, kind, is_missing_code=True))
+            self.applied.raised.append(
+                FaultRecord((object_id,), method, cause, slot, entry, kind, is_missing_code=True)
+            )
         return answer
 
     def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
@@ -651,8 +653,8 @@ class Calls(TableEffects):
         """Return a new random generator that is seeded alike on every replica.
 
         The seed consists of the leader's entropy, the ensemble, the slot, the object, and the number of generators that
-        the object has asked for in this slot. It does not depend on other objects, so a verdict that skips their calls
-        does not change this object's random numbers.
+        the object has asked for in this slot. It does not depend on other objects, so a fault record that skips their
+        calls does not change this object's random numbers.
         """
         object_id = current().object_id
         draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1
@@ -671,8 +673,8 @@ class Calls(TableEffects):
     def seed(self, call: CallContext) -> bytes:
         """Return the leader's entropy, with the name of the call and its stage.
 
-        The name does not depend on other calls, so a verdict that skips those does not change this call's values. Code
-        without a session, such as a timer, is numbered within its entry and object instead.
+        The name does not depend on other calls, so a fault record that skips those does not change this call's values.
+        Code without a session, such as a timer, is numbered within its entry and object instead.
         """
         if call.session:  # One command may both construct the objects for its keys and call a method.
             name = f"{call.session}/{call.seq}/{call.method}/{call.stage}"
@@ -799,8 +801,8 @@ class Calls(TableEffects):
         return record is not None and record.instance is instance
 
     @override
-    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
-        return self.state.objects.subscript(object_id, receivers)
+    def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
+        return self.state.objects.key_text(object_id, receivers)
 
     @override
     def has_idle_ttl(self, object_id: int) -> bool:
@@ -812,8 +814,8 @@ class Calls(TableEffects):
         self.state.objects.forget_blueprint(object_id)
 
     @override
-    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
-        return self.state.objects.unseal(object_id, sealed, for_good=for_good)
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        return self.state.objects.open_opaque(object_id, opaque, for_good=for_good)
 
 
 @functools.lru_cache(maxsize=16)

@@ -47,7 +47,7 @@ class IdleKeys:
         """Note a call of each key in ``touched``. Then go on with the families among them, whose alarms have rung."""
         state = self._calls.state
         for info in filter(None, map(state.objects.info, touched)):
-            if info.subscript and (rounds := state.rounds.get(info.family) or self._begin(info.family)):
+            if info.key_text and (rounds := state.rounds.get(info.family) or self._begin(info.family)):
                 rounds.called[info.object_id] = rounds.number
         for family_id in filter(state.rounds.__contains__, touched):
             if state.objects.blueprint(family_id) is not None:  # Else the family is frozen, and its thaw touches it.

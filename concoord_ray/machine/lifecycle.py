@@ -29,14 +29,14 @@ from concoord_ray.protocol.commands import (
     Create,
     Delete,
     FaultKind,
+    FaultRecord,
     Keep,
     Keeping,
-    LinkParts,
+    LinkShards,
     ObjectInfo,
     Outcome,
     Reinstate,
     Upgrade,
-    Verdict,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.families import split_name
@@ -91,11 +91,11 @@ class Lifecycle:
         self._collect((unused_id,))
         return value(None)
 
-    def link_parts(self, command: LinkParts) -> Answer:
-        """Record where the other parts of a family are."""
+    def link_shards(self, command: LinkShards) -> Answer:
+        """Record where the other shards of a family are."""
         if (record := self._calls.state.objects.record(command.object_id)) is None or record.info.is_closed:
             return no_such_id(command.object_id)
-        record.info = replace(record.info, parts=command.parts)
+        record.info = replace(record.info, shards=command.shards)
         return value(record.info)
 
     def upgrade(self, command: Upgrade) -> Answer:
@@ -131,22 +131,22 @@ class Lifecycle:
                 group.frozen.shift = Clocks(state.time_ns - time_ns, self._calls.expiry_time_ns - expiry_time_ns)
             state.objects.add_group(group)
         state.note_holders(groups)
-        copy, (family_name, subscript) = by_name[command.name], split_name(command.name)
+        copy, (family_name, key_text) = by_name[command.name], split_name(command.name)
         if (family := state.objects.find(family_name)) is not None and family.is_family and not copy.info.is_family:
-            copy.info = replace(copy.info, family=family.object_id, subscript=subscript)
+            copy.info = replace(copy.info, family=family.object_id, key_text=key_text)
         for record in records:
             if record.info.name is None:
                 state.keepers.begin_unkept(record.info.object_id)
         cause = "has copied it from an earlier state, and it is not loaded yet"
         object_ids = tuple(record.info.object_id for record in by_name.values())
-        self._quarantines.begin(Verdict(object_ids, "restore()", cause, kind=FaultKind.UNPICKLING))
+        self._quarantines.begin(FaultRecord(object_ids, "restore()", cause, kind=FaultKind.UNPICKLING))
         return value(copy.info)
 
     def delete(self, command: Delete) -> Answer:
         """Delete an object, and the nameless objects that only it referred to. A family goes with its keys."""
         advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
         info = self._calls.state.objects.info(command.object_id)
-        is_key = info is not None and bool(info.subscript)
+        is_key = info is not None and bool(info.key_text)
         if is_key:  # The holder's release would reach the key's next object, and free another caller's grant.
             advice = "Even force=True does not delete the object of a key then: end the holder with kill_session"
         if (is_key or not command.force) and (held := self._if_held(command.object_id, advice, is_key=is_key)):
@@ -182,9 +182,9 @@ class Lifecycle:
         existing = None if command.name is None else objects.find(command.name)
         if existing is not None:
             return self._answer_for_existing(existing, command)
-        family_name, subscript = split_name(command.name or "")
+        family_name, key_text = split_name(command.name or "")
         if (family := objects.find(family_name)) is not None and family.is_family:
-            text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{subscript}]."
+            text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
             return refuse(ObjectExists(text))
         if (refusal := self.no_room()) is not None:
             return refusal
@@ -278,7 +278,7 @@ class Lifecycle:
         objects, touched, calls.touched = calls.state.objects, calls.touched, {}
         for object_id in touched:
             record = objects.record(object_id)
-            if record is None or not record.info.subscript:
+            if record is None or not record.info.key_text:
                 continue
             if len(record.group.objects) > 1:
                 self._collect((object_id,), lost=0)
@@ -336,7 +336,7 @@ class Lifecycle:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if is_suspended(self._calls, object_id):
                 self._calls.cancel_timers_of(object_id)
-            if (info := state.objects.info(object_id)) is not None and info.subscript:
+            if (info := state.objects.info(object_id)) is not None and info.key_text:
                 self._forget_key(info)
             state.rounds.pop(object_id, None)
             if state.objects.delete(object_id):

@@ -1,6 +1,6 @@
-"""Quarantine: apply the verdicts in the log to the replicated state, and resume objects (Rules R21 and R22).
+"""Quarantine: apply the fault records in the log to the replicated state, and resume objects (Rules R21 and R22).
 
-A verdict takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
+A fault record takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
 
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
@@ -42,11 +42,11 @@ from concoord_ray.protocol.commands import (
     DiscardCalls,
     Entry,
     FaultKind,
+    FaultRecord,
     ObjectInfo,
     Quarantine,
     Resume,
     Upgrade,
-    Verdict,
     decode_command,
     encode_message,
     has_raised,
@@ -81,7 +81,7 @@ class CannotExecute(Exception):
     The error is not sent to a caller as an answer, because other replicas may have what this replica lacks.
     """
 
-    def __init__(self, fault: Verdict) -> None:
+    def __init__(self, fault: FaultRecord) -> None:
         super().__init__(fault.cause)
         self.fault = fault
 
@@ -91,7 +91,7 @@ class TemporaryMachine(Protocol):
 
     calls: Calls
 
-    def apply_batch(self, slot: int, batch: Batch, verdicts: Sequence[Verdict]) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
         """Execute one slot."""
 
     def take_applied(self) -> Applied:
@@ -105,10 +105,10 @@ class Quarantines:
         """``new_temporary`` restores a snapshot in a new state machine, without loading the given objects."""
         self._calls = calls
         self._new_temporary = new_temporary
-        #: ``enforce`` sets these for the next entry. ``_refusal`` is the entry's answer if a verdict refuses the entry.
-        #: ``_creation_at_fault`` is the verdict if it blames an object that the entry is about to create.
+        #: ``enforce`` sets these for the next entry. ``_refusal`` is the entry's answer if a fault record refuses the
+        #: entry. ``_creation_at_fault`` is the fault record if it blames an object that the entry is about to create.
         self._refusal: Answer | None = None
-        self._creation_at_fault: Verdict | None = None
+        self._creation_at_fault: FaultRecord | None = None
 
     @property
     def _state(self) -> QuarantineState:
@@ -121,7 +121,7 @@ class Quarantines:
     def listed(self) -> tuple[Quarantine, ...]:
         """Return the quarantined objects."""
         found = ((self._objects.info(each), case) for each, case in self._state.cases.items())
-        return tuple(_described(info, case.verdict) for info, case in found if info is not None)
+        return tuple(_described(info, case.fault) for info, case in found if info is not None)
 
     def has_kept_calls(self, object_id: int) -> bool:
         """Return whether a quarantined object has answered calls that it has yet to replay.
@@ -151,65 +151,65 @@ class Quarantines:
         exists = self._objects.record(object_id) is not None
         return exists and (is_frozen(self._calls, object_id) or is_suspended(self._calls, object_id))
 
-    # Verdicts.
+    # Fault records.
 
-    def begin_slot(self, batch: Batch, verdicts: Sequence[Verdict]) -> None:
-        """Append a slot's batch, and the verdicts on faults in that slot, to each ``Incident`` that covers the slot.
+    def begin_slot(self, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
+        """Append a slot's batch, and the records of faults in that slot, to each ``Incident`` that covers the slot.
 
-        A verdict with ``keeps_calls`` opens an incident. Incidents that end at this slot are closed.
+        A fault record with ``keeps_calls`` opens an incident. Incidents that end at this slot are closed.
         """
         incidents = self._state.incidents
-        for verdict in verdicts:
-            if verdict.keeps_calls and verdict.answered_below not in incidents:
-                incidents[verdict.answered_below] = Incident(self._snapshot(verdicts))
+        for fault in fault_records:
+            if fault.keeps_calls and fault.answered_below not in incidents:
+                incidents[fault.answered_below] = Incident(self._snapshot(fault_records))
         for key in filter(self._is_recording, incidents):
-            incidents[key].batches.append(replace(batch, verdicts=()))
-            incidents[key].verdicts += verdicts
+            incidents[key].batches.append(replace(batch, fault_records=()))
+            incidents[key].fault_records += fault_records
         if self._calls.state.next_slot in incidents:
             self._close(self._calls.state.next_slot)
-        self._state.pending += verdicts
+        self._state.pending += fault_records
 
-    def end_slot(self, logged: Iterable[Verdict]) -> bool:
-        """Handle ``logged``, the verdicts in this slot's batch. Returns whether one of them came too late.
+    def end_slot(self, logged: Iterable[FaultRecord]) -> bool:
+        """Handle ``logged``, the fault records in this slot's batch. Returns whether one of them came too late.
 
-        Usually a verdict was applied at the earlier slot of its fault, and now only leaves ``QuarantineState.pending``.
-        A verdict is too late if this replica executed the slot of the fault without knowing the verdict. Such a verdict
-        is applied now, to the present state.
+        Usually a fault record was applied at the earlier slot of its fault, and now only leaves
+        ``QuarantineState.pending``. A fault record is too late if this replica executed the slot of the fault without
+        knowing the fault record. Such a fault record is applied now, to the present state.
         """
         is_late = False
-        for verdict in logged:
-            if verdict in self._state.pending:
-                self._state.pending.remove(verdict)
+        for fault in logged:
+            if fault in self._state.pending:
+                self._state.pending.remove(fault)
             else:
                 is_late = True
-                cause = f"{verdict.cause} on other replicas; this state has the calls that they refused"
-                self.enforce([replace(verdict, cause=cause, answered_below=0, keeps_calls=False)], None)
+                cause = f"{fault.cause} on other replicas; this state has the calls that they refused"
+                self.enforce([replace(fault, cause=cause, answered_below=0, keeps_calls=False)], None)
         return is_late
 
-    def enforce(self, verdicts: Iterable[Verdict], entry: Entry | None) -> None:
-        """Apply the verdicts about the entry that executes next. ``entry`` is None for a slot's timers or digests.
+    def enforce(self, fault_records: Iterable[FaultRecord], entry: Entry | None) -> None:
+        """Apply the fault records about the entry that executes next. ``entry`` is None for a slot's timers or digests.
 
-        Verdicts that freeze a group are applied first, because suspending an object runs hooks of primitives, and one
-        of the verdicts may blame those hooks.
+        Fault records that freeze a group are applied first, because suspending an object runs hooks of primitives, and
+        one of the fault records may blame those hooks.
 
-        If one verdict has refused the entry's command, a second verdict on that entry quarantines its objects. The
-        command no longer runs, so the second fault must come from handling the entry's acknowledgements.
+        If one fault record has refused the entry's command, a second fault record about that entry quarantines its
+        objects. The command no longer runs, so the second fault must come from handling the entry's acknowledgements.
         """
         objects = self._objects
-        for verdict in sorted(verdicts, key=_costs_group, reverse=True):
+        for fault in sorted(fault_records, key=_costs_group, reverse=True):
             command = None if entry is None else _command_of(entry)
             if type(command) is Call:
                 command = replace(command, object_id=objects.target_of(command))
-            is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(verdict.objects[0])
-            may_refuse = is_own and self._refusal is None and not verdict.keeps_calls
+            is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(fault.objects[0])
+            may_refuse = is_own and self._refusal is None and not fault.keeps_calls
             n_ids = len(getattr(command, "family_keys", ())) + isinstance(command, Create)
-            if len(verdict.objects) == 1 and 0 <= verdict.objects[0] - objects.next_id < n_ids:
-                self._creation_at_fault = verdict
-            elif may_refuse and (verdict.is_missing_code or type(command) is not Call):
-                self._refusal = _refusal(verdict, command)
+            if len(fault.objects) == 1 and 0 <= fault.objects[0] - objects.next_id < n_ids:
+                self._creation_at_fault = fault
+            elif may_refuse and (fault.is_missing_code or type(command) is not Call):
+                self._refusal = _refusal(fault, command)
             else:
-                for object_id in verdict.objects:
-                    self._quarantine(object_id, verdict, command)
+                for object_id in fault.objects:
+                    self._quarantine(object_id, fault, command)
 
     def end_entry(self) -> None:
         """Forget what ``enforce`` has decided about the entry that was executed."""
@@ -218,12 +218,13 @@ class Quarantines:
     def intercept(self, entry: Entry, command: Command) -> Answer | None:
         """Return the answer to a command that must not execute now, or None if it may execute.
 
-        A command does not execute if a verdict refuses it, or if it is kept to be replayed when its object is resumed.
+        A command does not execute if a fault record refuses it, or if it is kept to be replayed when its object is
+        resumed.
         """
-        objects, verdict = self._objects, self._creation_at_fault
-        if verdict is not None and not verdict.keeps_calls:
+        objects, fault = self._objects, self._creation_at_fault
+        if fault is not None and not fault.keeps_calls:
             objects.next_id += 1
-            return _refusal(verdict, command)
+            return _refusal(fault, command)
         if self._refusal is not None or not any(map(self._is_recording, self._state.incidents)):
             return self._refusal
         if not isinstance(command, (Create, *_ON_OBJECT)) or (
@@ -236,110 +237,110 @@ class Quarantines:
         involved += () if isinstance(command, Create) else (command.object_id,)
         cases = self._state.cases
         kept = [cases[each] for each in involved if each in cases and self._is_recording(cases[each].incident)]
-        if verdict is None and not kept:
+        if fault is None and not kept:
             return None
         if isinstance(command, Create):
             involved.append(objects.reserve(command))
         elif isinstance(command, Construct):
             objects.next_id += 1  # It used up an id when it first ran, and later objects must get the same ids again.
-        verdict = verdict or kept[0].verdict
-        self._keep_call([each for each in involved if objects.info(each)], verdict)
-        if type(command) is Call and not self._is_blamed(command, verdict):
+        fault = fault or kept[0].fault
+        self._keep_call([each for each in involved if objects.info(each)], fault)
+        if type(command) is Call and not self._is_blamed(command, fault):
             keep_release(self._calls, entry.session, entry.seq, command, is_in_incident=True)
         return refuse(_KEPT)
 
-    def intercept_creation(self, family: Record, subscript: str, object_id: int) -> Answer | None:
-        """Return the refusal of a command if a verdict blames the object that it would create for a key, else None.
+    def intercept_creation(self, family: Record, key_text: str, object_id: int) -> Answer | None:
+        """Return a command's refusal if a fault record blames the object that it would create for a key, else None.
 
         If the command has to be kept instead, add that object without running its constructor, and quarantine it
         together with its family. ``intercept`` then keeps the command.
         """
-        verdict, case = self._creation_at_fault, self._state.cases.get(family.info.object_id)
-        if verdict is not None and verdict.objects == (object_id,):
+        fault, case = self._creation_at_fault, self._state.cases.get(family.info.object_id)
+        if fault is not None and fault.objects == (object_id,):
             self._creation_at_fault = None
-            if not verdict.keeps_calls:
-                return _refusal(verdict, None)
+            if not fault.keeps_calls:
+                return _refusal(fault, None)
         elif case is not None and self._is_recording(case.incident):
-            verdict = case.verdict
+            fault = case.fault
         else:
             return None
-        self._objects.add_keyed(object_id, family, subscript).group.data = ChunkedBytes()
-        self._join((family.info.object_id, object_id), verdict)
+        self._objects.add_keyed(object_id, family, key_text).group.data = ChunkedBytes()
+        self._join((family.info.object_id, object_id), fault)
         return None
 
-    def begin(self, verdict: Verdict) -> None:
-        """Freeze the groups of ``verdict.objects`` for a command such as ``Reinstate``, although nothing has failed.
+    def begin(self, fault: FaultRecord) -> None:
+        """Freeze the groups of ``fault.objects`` for a command such as ``Reinstate``, although nothing has failed.
 
         They are resumed together.
         """
-        self._join(verdict.objects, verdict)
+        self._join(fault.objects, fault)
 
-    def _quarantine(self, object_id: int, verdict: Verdict, command: Command | None) -> None:
-        """Apply a verdict to one object, which may be deleted. ``command`` is the command of the entry at fault."""
+    def _quarantine(self, object_id: int, fault: FaultRecord, command: Command | None) -> None:
+        """Apply a fault record to one object, which may be deleted. ``command`` is that of the entry at fault."""
         group, record = self._objects.group(object_id), self._objects.record(object_id)
-        if verdict.kind is FaultKind.FINALIZER or group is None:
+        if fault.kind is FaultKind.FINALIZER or group is None:
             _never_finalized.extend(each.instance for each in (() if group is None else group.objects.values()))
             _never_finalized.extend(target for target in self._calls.inbound.all() if object_id_of(target) == object_id)
         if group is None:
             return
-        if _costs_group(verdict) or group.frozen is not None or (record is None and verdict.entry != BEFORE_ENTRIES):
-            self._freeze(object_id, verdict)
+        if _costs_group(fault) or group.frozen is not None or (record is None and fault.entry != BEFORE_ENTRIES):
+            self._freeze(object_id, fault)
         elif self._calls.state.unreadable:
             raise unreadable_fault(self._calls.state)
         elif record is None:  # The object is deleted, so only its timers still run.
             self._calls.cancel_timers_of(object_id)
         else:
-            self._suspend(record, verdict, command)
+            self._suspend(record, fault, command)
 
-    def _suspend(self, record: Record, verdict: Verdict, command: Command | None) -> None:
+    def _suspend(self, record: Record, fault: FaultRecord, command: Command | None) -> None:
         info, before = record.info, record.suspension
         runs_releases = before is None or before.runs_releases
         if type(command) is Call and command.object_id == info.object_id and self._objects.gives_back(command):
-            # The fault may lie in a guarded call that the release has woken, so releases go on unless the verdict names
-            # the release. If the release is at fault after all, a second verdict follows and stops them.
-            runs_releases = before is None and not self._is_blamed(command, verdict)
-        self._state.cases[info.object_id] = QuarantineCase(replace(verdict, objects=()), component=info.object_id)
-        suspend(self._calls, record, refuse(_error(info, verdict, 0)), runs_releases=runs_releases)
+            # The fault may lie in a guarded call that the release has woken, so releases go on unless the fault record
+            # names the release. If the release is at fault after all, a second fault record follows and stops them.
+            runs_releases = before is None and not self._is_blamed(command, fault)
+        self._state.cases[info.object_id] = QuarantineCase(replace(fault, objects=()), component=info.object_id)
+        suspend(self._calls, record, refuse(_error(info, fault, 0)), runs_releases=runs_releases)
 
-    def _is_blamed(self, call: Call, verdict: Verdict) -> bool:
-        return verdict.method == f"{self._objects.class_name(call.object_id)}.{call.method}"
+    def _is_blamed(self, call: Call, fault: FaultRecord) -> bool:
+        return fault.method == f"{self._objects.class_name(call.object_id)}.{call.method}"
 
-    def _freeze(self, object_id: int, verdict: Verdict) -> None:
+    def _freeze(self, object_id: int, fault: FaultRecord) -> None:
         cases, members = self._state.cases, self._objects.group_of(object_id)
         known = cases.get(members[0]) if is_frozen(self._calls, object_id) else None
-        if known is not None and (self._is_recording(known.incident) or not verdict.keeps_calls):
+        if known is not None and (self._is_recording(known.incident) or not fault.keeps_calls):
             return
-        incident = verdict.answered_below if verdict.keeps_calls else 0
+        incident = fault.answered_below if fault.keeps_calls else 0
         for each in members:
-            cases[each] = QuarantineCase(replace(verdict, objects=()), incident, component=object_id)
+            cases[each] = QuarantineCase(replace(fault, objects=()), incident, component=object_id)
         info = self._objects.info(object_id) or self._objects.info(members[0])
         assert info is not None
-        freeze(self._calls, object_id, refuse(_error(info, verdict, len(members) - 1)))
+        freeze(self._calls, object_id, refuse(_error(info, fault, len(members) - 1)))
 
     # Incidents.
 
     def _is_recording(self, incident: int) -> bool:
         return self._calls.state.next_slot < incident
 
-    def _snapshot(self, verdicts: Sequence[Verdict]) -> bytes:
+    def _snapshot(self, fault_records: Sequence[FaultRecord]) -> bytes:
         """Take a snapshot without the objects whose pickling may crash or hang."""
-        blamed = [*verdicts, *(replace(case.verdict, objects=(each,)) for each, case in self._state.cases.items())]
+        blamed = [*fault_records, *(replace(case.fault, objects=(each,)) for each, case in self._state.cases.items())]
         omit = [each for each in blamed if each.kind is FaultKind.PICKLING and each.method != snapshot.REFUSED]
         return bytes(snapshot.write(self._calls.state, self._calls, omit=omit).data)
 
-    def _keep_call(self, involved: Sequence[int], verdict: Verdict) -> None:
+    def _keep_call(self, involved: Sequence[int], fault: FaultRecord) -> None:
         """Record a call that is kept for a later replay, and quarantine all objects that it involves.
 
         The call may have changed any of them, so they get the same ``QuarantineCase.component`` and resume together.
         """
-        self._join(involved, verdict)
+        self._join(involved, fault)
         self._state.cases[involved[-1]].calls += 1
 
-    def _join(self, involved: Sequence[int], verdict: Verdict) -> None:
+    def _join(self, involved: Sequence[int], fault: FaultRecord) -> None:
         """Freeze objects, and put them into one component."""
         cases = self._state.cases
         for each in involved:
-            self._freeze(each, verdict)
+            self._freeze(each, fault)
         components = {cases[each].component for each in involved}
         for case in cases.values() if len(components) > 1 else ():
             if case.component in components:
@@ -348,7 +349,7 @@ class Quarantines:
     def _close(self, incident: int) -> None:
         """Stop adding slots to an ``Incident``, and detach it from the objects that have nothing to replay or check."""
         cases = [case for case in self._state.cases.values() if case.incident == incident]
-        called = {case.component for case in cases if case.calls or case.verdict.kind is FaultKind.REPLY}
+        called = {case.component for case in cases if case.calls or case.fault.kind is FaultKind.REPLY}
         for case in cases:
             if case.component not in called:
                 case.incident = 0
@@ -399,8 +400,8 @@ class Quarantines:
         self._thaw(command.object_id, quarantined)
         for case in frozen:
             spoilt = None if case.component in by_id else self._objects.record(case.component)
-            if spoilt is not None and case.verdict.method == snapshot.REFUSED:
-                self._suspend(spoilt, case.verdict, None)
+            if spoilt is not None and case.fault.method == snapshot.REFUSED:
+                self._suspend(spoilt, case.fault, None)
                 self._calls.applied.quarantined = self.listed()
         return None
 
@@ -448,15 +449,15 @@ class Quarantines:
     def _replay(self, object_id: int, component: dict[int, QuarantineCase], upgrade: Upgrade | None) -> None:
         key = component[object_id].incident
         incident = self._state.incidents[key]
-        verdicts = []
-        for verdict in incident.verdicts:
-            # A replica that could not roll back to the first verdict may have added another, which ends later.
-            is_added = verdict.answered_below > key and self._calls.rules_version > RULES_0_2
-            if not verdict.keeps_calls or (verdict.answered_below != key and not is_added):
-                verdicts.append(verdict)
-            elif others := tuple(each for each in verdict.objects if each not in component):
-                verdicts.append(replace(verdict, objects=others))
-        unreadable = {each for each, case in self._state.cases.items() if case.verdict.kind is FaultKind.UNPICKLING}
+        fault_records = []
+        for fault in incident.fault_records:
+            # A replica that could not roll back to the first fault record may have added another, which ends later.
+            is_added = fault.answered_below > key and self._calls.rules_version > RULES_0_2
+            if not fault.keeps_calls or (fault.answered_below != key and not is_added):
+                fault_records.append(fault)
+            elif others := tuple(each for each in fault.objects if each not in component):
+                fault_records.append(replace(fault, objects=others))
+        unreadable = {each for each, case in self._state.cases.items() if case.fault.kind is FaultKind.UNPICKLING}
         temporary = self._new_temporary(incident.snapshot, unreadable - component.keys())
         replayed = temporary.calls.state
         replayed.objects.pinned = component
@@ -465,10 +466,10 @@ class Quarantines:
         batches = incident.batches
         to_replay: Iterable[Batch] = batches
         if upgrade is not None:
-            own = (each for each in incident.verdicts if object_id in each.objects and each not in verdicts)
-            to_replay = _with_upgrade(temporary.calls, batches, upgrade, next(own, component[object_id].verdict))
+            own = (each for each in incident.fault_records if object_id in each.objects and each not in fault_records)
+            to_replay = _with_upgrade(temporary.calls, batches, upgrade, next(own, component[object_id].fault))
         for index, batch in enumerate(to_replay):
-            temporary.apply_batch(replayed.next_slot, batch, verdicts)
+            temporary.apply_batch(replayed.next_slot, batch, fault_records)
             applied = temporary.take_applied()
             for fault in applied.raised:
                 if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
@@ -482,7 +483,7 @@ class Quarantines:
         ):
             info = self._objects.info(each)
             assert info is not None
-            freeze(temporary.calls, each, refuse(_error(info, component[each].verdict, len(component) - 1)))
+            freeze(temporary.calls, each, refuse(_error(info, component[each].fault, len(component) - 1)))
             adopt(self._calls, temporary.calls, each)
 
 
@@ -493,7 +494,7 @@ class _UpgradeRaised(Exception):
         self.answer = answer
 
 
-def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: Verdict) -> Iterator[Batch]:
+def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: FaultRecord) -> Iterator[Batch]:
     """Yield the batches to replay, and apply ``upgrade`` in ``temporary`` between two of them.
 
     The upgrade comes just before the slot of ``fault``. If the object does not exist by then, the upgrade comes as soon
@@ -533,9 +534,9 @@ def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, 
         raise ValueError("another upgrade is among them, so resume the object before you upgrade it")
 
 
-def _costs_group(verdict: Verdict) -> bool:
-    """Return whether a verdict freezes the whole group of an object, instead of suspending the object."""
-    return verdict.keeps_calls or verdict.source is not None or verdict.kind in _OF_GROUP
+def _costs_group(fault: FaultRecord) -> bool:
+    """Return whether a fault record freezes the whole group of an object, instead of suspending the object."""
+    return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP
 
 
 def _cannot(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:
@@ -578,41 +579,41 @@ def _handles_in(command: Command) -> Iterator[int]:
             return
 
 
-def _described(info: ObjectInfo, verdict: Verdict) -> Quarantine:
-    return Quarantine(info.object_id, info.name, info.class_name, verdict.method, verdict.cause)
+def _described(info: ObjectInfo, fault: FaultRecord) -> Quarantine:
+    return Quarantine(info.object_id, info.name, info.class_name, fault.method, fault.cause)
 
 
-def _error(info: ObjectInfo, verdict: Verdict, others: int) -> Quarantined:
+def _error(info: ObjectInfo, fault: FaultRecord, others: int) -> Quarantined:
     """Return the error that calls of a quarantined object get. ``others`` counts the objects that share its state."""
     target = "handle" if info.name is None else repr(info.name)
-    upgraded = repr(split_name(info.name or "")[0]) if info.subscript else target
+    upgraded = repr(split_name(info.name or "")[0]) if info.key_text else target
     sharing = (
         f" So are the objects that may share state with it ({others}): passing one object to a method of another joins "
         f"them into a group for good. If you delete this one, resume any of the others."
     ) * bool(others)
     calls = ""
-    if verdict.kind is FaultKind.REPLY:
+    if fault.kind is FaultKind.REPLY:
         calls = f" All answered calls are kept. {_OTHER_REPLIES}"
-    elif verdict.keeps_calls:
+    elif fault.keeps_calls:
         calls = " Its data and all answered calls are kept; if a library has changed, put back what is missing."
-    elif verdict.method == snapshot.REFUSED:
+    elif fault.method == snapshot.REFUSED:
         calls = " After an upgrade of any object in its group, it has None in place of a generator, a file or the like."
-    elif verdict.answered_below:
+    elif fault.answered_below:
         calls = (
-            f" The leader changed meanwhile: if the last one answered calls of this object in slots {verdict.slot} to "
-            f"{verdict.answered_below - 1}, their changes are undone."
+            f" The leader changed meanwhile: if the last one answered calls of this object in slots {fault.slot} to "
+            f"{fault.answered_below - 1}, their changes are undone."
         )
     return Quarantined(
-        f"{_described(info, verdict)}{sharing} This call was not executed, or is no longer waiting.{calls} Give it "
+        f"{_described(info, fault)}{sharing} This call was not executed, or is no longer waiting.{calls} Give it "
         f"fixed code with concoord.upgrade({upgraded}, NewClass), continue from its last good state with "
         f"concoord.resume({target}), or concoord.delete({target})."
     )
 
 
-def _refusal(verdict: Verdict, command: Command | None) -> Answer:
-    """Return the answer to a command that a verdict refuses without quarantining anything."""
-    text = f"{verdict.method} {verdict.cause.rstrip('.')}."
-    if isinstance(command, Resume) or verdict.kind is FaultKind.REPLAY:
+def _refusal(fault: FaultRecord, command: Command | None) -> Answer:
+    """Return the answer to a command that a fault record refuses without quarantining anything."""
+    text = f"{fault.method} {fault.cause.rstrip('.')}."
+    if isinstance(command, Resume) or fault.kind is FaultKind.REPLAY:
         return refuse(
             Quarantined(
                 f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "
@@ -620,6 +621,6 @@ def _refusal(verdict: Verdict, command: Command | None) -> Answer:
                 f"concoord.resume(..., discard_calls=True) drops them."
             )
         )
-    if verdict.is_missing_code:
+    if fault.is_missing_code:
         return raised(ModuleNotFoundError(f"{text} The call was not executed."))
     return refuse(Quarantined(f"{text} The call was undone, and nothing has changed. Fix the code, and try again."))

@@ -98,8 +98,8 @@ def _list_missing_code(state: ReplicatedState, _: ListMissingCode) -> Answer:
     by_cause: dict[str, dict[int, int]] = {}
     for object_id in (each.info.object_id for each in records):
         case = cases[object_id]
-        if case.verdict.is_missing_code and case.component not in barred:
-            by_cause.setdefault(case.verdict.cause, {}).setdefault(case.component, object_id)
+        if case.fault.is_missing_code and case.component not in barred:
+            by_cause.setdefault(case.fault.cause, {}).setdefault(case.component, object_id)
     return value([list(each.values()) for each in by_cause.values()])
 
 

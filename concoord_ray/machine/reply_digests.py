@@ -17,7 +17,7 @@ import msgspec
 from concoord_ray.pickling.comparing import ResultSampler
 from concoord_ray.pickling.digest import PLAIN
 from concoord_ray.pickling.exceptions import error_summary
-from concoord_ray.protocol.commands import FaultKind, MethodFlag, Outcome, ReplyDigests, Verdict, encode_plain
+from concoord_ray.protocol.commands import FaultKind, FaultRecord, MethodFlag, Outcome, ReplyDigests, encode_plain
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.store.groups import Group, Record
 from concoord_ray.store.object_table import ObjectTable
@@ -55,7 +55,7 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             self.digests.versions.setdefault(object_id, {}).update(sampler.versions)
         return summary
 
-    def faults(self, logged: ReplyDigests, objects: ObjectTable) -> Iterator[Verdict]:
+    def faults(self, logged: ReplyDigests, objects: ObjectTable) -> Iterator[FaultRecord]:
         """Yield a fault for each object that has replied otherwise than on the leader.
 
         An object that is deleted or quarantined by now is left out: it is not served, and may have skipped calls.
@@ -68,7 +68,9 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             if all(theirs.get(name, version) == version for name, version in own.versions.get(object_id, {}).items()):
                 entries = {method: entry for (each, method), entry in self.entries.items() if each == object_id}
                 methods = " or ".join(f"{record.info.class_name}.{method}" for method in entries)
-                yield Verdict((object_id,), methods, _cause(record), own.slot, min(entries.values()), FaultKind.REPLY)
+                yield FaultRecord(
+                    (object_id,), methods, _cause(record), own.slot, min(entries.values()), FaultKind.REPLY
+                )
 
 
 def _if_flat(result: Any) -> Any:

@@ -27,7 +27,7 @@ import msgspec
 from concoord_ray.machine.state import ReplicatedState, StoredState, TargetKey
 from concoord_ray.pickling.state import raised_in, without_collections
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import About, FaultKind, ObjectInfo, Verdict, encode_message
+from concoord_ray.protocol.commands import About, FaultKind, FaultRecord, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.families import keyed_name
 from concoord_ray.protocol.reports import TimerFailure
@@ -50,7 +50,7 @@ _CORE_LENGTH = struct.Struct(">Q")
 #: The header names at most this many gaps, and the reason for one is at most this long.
 _GAPS_IN_HEADER = 16
 _GAP_CHARACTERS = 1000
-#: ``Verdict.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
+#: ``FaultRecord.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
 REFUSED = "pickling"
 _T = TypeVar("_T")
 
@@ -68,9 +68,9 @@ class _StoredObject(msgspec.Struct, array_like=True):
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
     family: int = 0
-    subscript: str = ""
+    key_text: str = ""
     ensembles: tuple[str, ...] = ()
-    parts: tuple[tuple[str, int], ...] = ()
+    shards: tuple[tuple[str, int], ...] = ()
     is_closed: bool = False
 
 
@@ -119,12 +119,14 @@ class Written(NamedTuple):
     """A snapshot's bytes, and a fault for each group that is not frozen and would not load from those bytes."""
 
     data: ChunkedBytes
-    faults: list[Verdict]
+    faults: list[FaultRecord]
 
 
 @without_collections()
-def write(state: ReplicatedState, effects: TableEffects, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> Written:
-    """Take a snapshot. Loaded groups that a verdict in ``omit`` blames get no data, and their code is not run."""
+def write(
+    state: ReplicatedState, effects: TableEffects, extra: bytes = b"", omit: Sequence[FaultRecord] = ()
+) -> Written:
+    """Take a snapshot. Loaded groups that a fault record in ``omit`` blames get no data, and their code is not run."""
     table = state.objects
     draft = _Draft(table, effects, omit)
     try:
@@ -187,9 +189,9 @@ def imported(data: bytes, first_id: int, former_id: int, name: str) -> list[Grou
             raise ValueError("it is not frozen")
         new_ids = {each.id: all_ids[each.id] for each in stored.objects}
         for each in stored.objects:
-            each.family, each.subscript = (all_ids[former_id], each.subscript) if each.family == former_id else (0, "")
-            each.name = keyed_name(name, each.subscript) if each.subscript else name if each.id == former_id else None
-            each.id, each.parts = new_ids[each.id], ()
+            each.family, each.key_text = (all_ids[former_id], each.key_text) if each.family == former_id else (0, "")
+            each.name = keyed_name(name, each.key_text) if each.key_text else name if each.id == former_id else None
+            each.id, each.shards = new_ids[each.id], ()
         stored.frozen = stored.frozen.replaced(partial(_renumbered, new_ids))
         stored.frozen.new_ids, stored.frozen.grants, stored.unreached = new_ids, [], ()
         groups.append(_group(stored, ChunkedBytes.of(pickled), found.interfaces, library))
@@ -203,7 +205,7 @@ def _renumbered(new_ids: dict[int, int], target: TargetKey) -> TargetKey:
 class _Draft:
     """A snapshot that is being written."""
 
-    def __init__(self, table: ObjectTable, effects: TableEffects, omit: Sequence[Verdict]) -> None:
+    def __init__(self, table: ObjectTable, effects: TableEffects, omit: Sequence[FaultRecord]) -> None:
         self._table = table
         self._writer = Writer(table.library, effects)
         #: For each group: (index, target) by the identity of the target.
@@ -253,7 +255,7 @@ class _Draft:
             text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
             for group in groups:
                 blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
-                self.faults.setdefault(group, Verdict((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
+                self.faults.setdefault(group, FaultRecord((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
         self._writer.dropped.clear()
         try:
             written = write(drops=True)
@@ -282,8 +284,8 @@ class _Draft:
             self._interfaces[key] = len(self.interfaces)
             self.interfaces.append((info.class_name, info.methods, info.about))
         stored = _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
-        stored.family, stored.subscript = info.family, info.subscript
-        stored.ensembles, stored.parts, stored.is_closed = info.ensembles, info.parts, info.is_closed
+        stored.family, stored.key_text = info.family, info.key_text
+        stored.ensembles, stored.shards, stored.is_closed = info.ensembles, info.shards, info.is_closed
         return stored
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
@@ -339,7 +341,7 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
     group = Group({}, {}, codes, stored.installed, data, stored.gap, frozen, stored.until_search, stored.unreached)
     for each in stored.objects:
         class_name, methods, about = interfaces[each.interface]
-        of_family = each.family, each.subscript, each.ensembles, each.parts, each.is_closed
+        of_family = each.family, each.key_text, each.ensembles, each.shards, each.is_closed
         info = ObjectInfo(each.id, each.name, class_name, methods, each.given, about, each.version, *of_family)
         if each.code is None:
             group.deleted[each.id] = Deleted.of(info)

@@ -20,7 +20,7 @@ from concoord_ray.machine.reply_digests import SlotReplies
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import RULES_0_1, Batch, HandleRef, Outcome, Verdict
+from concoord_ray.protocol.commands import RULES_0_1, Batch, FaultRecord, HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.store.deadlines import Deadlines
 from concoord_ray.store.families import Rounds
@@ -34,10 +34,10 @@ TargetKey = tuple[int, int]
 
 
 class QuarantineCase(msgspec.Struct, array_like=True):
-    """The record of one quarantined object: its verdict, and the calls that it has yet to replay."""
+    """The record of one quarantined object: its fault record, and the calls that it has yet to replay."""
 
-    #: The verdict, without its list of objects, which may be long.
-    verdict: Verdict
+    #: The fault record, without its list of objects, which may be long.
+    fault: FaultRecord
     #: The key of the incident that has calls to replay for this object; 0 if there is none.
     incident: int = 0
     #: The number of calls to replay. A call that involves several objects is counted for only one of them.
@@ -53,7 +53,7 @@ class Incident(msgspec.Struct, array_like=True):
 
     snapshot: bytes
     batches: list[Batch] = []
-    verdicts: list[Verdict] = []
+    fault_records: list[FaultRecord] = []
 
 
 class QuarantineState(msgspec.Struct, array_like=True):
@@ -61,11 +61,11 @@ class QuarantineState(msgspec.Struct, array_like=True):
 
     #: By the id of the quarantined object.
     cases: dict[int, QuarantineCase] = {}
-    #: By the slot at which the incident's stretch of the log ends, which is ``Verdict.answered_below``.
+    #: By the slot at which the incident's stretch of the log ends, which is ``FaultRecord.answered_below``.
     incidents: dict[int, Incident] = {}
-    #: Verdicts that were applied at the slot of their fault. Each stays here until the later slot whose batch contains
-    #: it is executed.
-    pending: list[Verdict] = []
+    #: Fault records that were applied at the slot of their fault. Each stays here until the later slot whose batch
+    #: contains it is executed.
+    pending: list[FaultRecord] = []
 
 
 class _PlainState(msgspec.Struct, kw_only=True):
@@ -165,7 +165,7 @@ class ReplicatedState(_PlainState, kw_only=True):
     #: The frozen groups in which a session holds something. ``note_holders`` updates the list.
     frozen_with_holders: list[Group]
     #: For each object id, why this process could not load that object from a snapshot. An object stays listed until a
-    #: verdict has frozen it, and no entry may execute while any is listed.
+    #: fault record has frozen it, and no entry may execute while any is listed.
     unreadable: dict[int, str]
 
     @property

@@ -62,9 +62,10 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     ExpireSession,
+    FaultRecord,
     Flush,
     Keep,
-    LinkParts,
+    LinkShards,
     ObjectInfo,
     OpenSession,
     Quarantine,
@@ -74,7 +75,6 @@ from concoord_ray.protocol.commands import (
     Resume,
     SetLease,
     Upgrade,
-    Verdict,
     decode_batch,
     decode_command,
     decode_large_command,
@@ -134,7 +134,7 @@ class StateMachine:
             EndWait: lambda session, _seq, command: calls.end_wait(session, command.seq),
             Create: lifecycle.create,
             Construct: lifecycle.construct,
-            LinkParts: lambda _session, _seq, command: lifecycle.link_parts(command),
+            LinkShards: lambda _session, _seq, command: lifecycle.link_shards(command),
             Upgrade: lambda _session, _seq, command: lifecycle.upgrade(command),
             Delete: lambda _session, _seq, command: lifecycle.delete(command),
             Reinstate: lambda _session, _seq, command: lifecycle.reinstate(command),
@@ -174,11 +174,11 @@ class StateMachine:
         """Execute one slot. ``take_applied`` returns the results."""
         self.apply_batch(slot, decode_batch(batch_value))
 
-    def apply_batch(self, slot: int, batch: Batch, verdicts: Sequence[Verdict] = ()) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = ()) -> None:
         """Execute one decoded slot.
 
-        ``verdicts`` must include every known verdict on a fault in this slot, whether that verdict is logged in this
-        slot or in a later one.
+        ``fault_records`` must include every known record of a fault in this slot, whether that fault record is logged
+        in this slot or in a later one.
 
         Raises CannotExecute. After any exception the state is undefined.
         """
@@ -188,7 +188,9 @@ class StateMachine:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
         marker.slot, marker.entry = slot, BEFORE_ENTRIES
         calls.draws, self._crowded = {}, batch.crowded
-        if batch.last_token > state.last_token:  # A new generation, or a verdict has skipped calls that drew tokens.
+        if (
+            batch.last_token > state.last_token
+        ):  # A new generation, or a fault record has skipped calls that drew tokens.
             state.last_token = batch.last_token
         if batch.rules_version > state.rules_version:
             if batch.rules_version > RULES_VERSION:
@@ -204,8 +206,8 @@ class StateMachine:
             state.set_clocks(batch)
         recursion_limit = even_stack()
         try:
-            if verdicts or batch.verdicts or state.quarantines.pending or state.unreadable:
-                self._apply_with_verdicts(batch, [each for each in verdicts if each.slot == slot])
+            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
+                self._apply_with_fault_records(batch, [each for each in fault_records if each.slot == slot])
             else:
                 if calls.may_have_timers and calls.fire_timers():
                     self._run_ready(None)
@@ -258,32 +260,32 @@ class StateMachine:
             applied.crowded = calls.crowded()
         return applied
 
-    def _apply_with_verdicts(self, batch: Batch, verdicts: list[Verdict]) -> None:
-        """Execute the slot of a fault, the slot that carries its verdict, or a slot between the two."""
+    def _apply_with_fault_records(self, batch: Batch, fault_records: list[FaultRecord]) -> None:
+        """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
         state, quarantines, applied = self.state, self._quarantines, self.calls.applied
-        quarantines.begin_slot(batch, verdicts)
+        quarantines.begin_slot(batch, fault_records)
         if any(each.answered_below == state.next_slot > 0 for each in state.quarantines.pending):
             # Skipped calls may have drawn fencing tokens, which must not be issued again (Rule R19).
             state.last_token += _TOKENS_IN_LOG
-        quarantines.enforce([each for each in verdicts if each.entry == BEFORE_ENTRIES], None)
+        quarantines.enforce([each for each in fault_records if each.entry == BEFORE_ENTRIES], None)
         if state.unreadable:
             raise unreadable_fault(state)
-        if self.calls.fire_timers() or verdicts:  # A suspension withdraws calls, which may make guards true.
+        if self.calls.fire_timers() or fault_records:  # A suspension withdraws calls, which may make guards true.
             self._run_ready(None)
         for index, entry in enumerate(batch.entries):
             self.calls.marker.entry = index
-            if at_entry := [each for each in verdicts if each.entry == index]:
+            if at_entry := [each for each in fault_records if each.entry == index]:
                 quarantines.enforce(at_entry, entry)
                 self._run_ready(None)
             self._apply_entry(entry)
             state.lead_ns += TICK_NS
             quarantines.end_entry()
         self.calls.marker.entry = AFTER_ENTRIES
-        quarantines.enforce([each for each in verdicts if each.entry == AFTER_ENTRIES], None)
-        if batch.verdicts:
-            applied.is_late |= quarantines.end_slot(batch.verdicts)
-            applied.verdicts += batch.verdicts
-        if verdicts or batch.verdicts:
+        quarantines.enforce([each for each in fault_records if each.entry == AFTER_ENTRIES], None)
+        if batch.fault_records:
+            applied.is_late |= quarantines.end_slot(batch.fault_records)
+            applied.fault_records += batch.fault_records
+        if fault_records or batch.fault_records:
             self._run_ready(None)
             applied.quarantined = self.quarantined
 
@@ -496,7 +498,7 @@ class StateMachine:
         """Answer a read from the applied state, without changing it. Returns None if the read has to run again later.
 
         That happens if the read asks for the time, and no slot from ``since_slot`` on has set the time yet. It also
-        happens while objects are ``unreadable``: the next slot leads to a verdict on them.
+        happens while objects are ``unreadable``: the next slot leads to a fault record about them.
         """
         state = self.calls.state
         if state.unreadable:
@@ -532,7 +534,7 @@ class StateMachine:
 
     # Snapshots.
 
-    def save(self, extra: bytes = b"", omit: Sequence[Verdict] = ()) -> snapshot.Written:
+    def save(self, extra: bytes = b"", omit: Sequence[FaultRecord] = ()) -> snapshot.Written:
         """Return a snapshot of the state, for ``restore``, with ``extra`` in its header. Call it between two slots.
 
         A group that cannot be pickled, or that a fault in ``omit`` blames, has a gap in the snapshot.

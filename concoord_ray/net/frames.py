@@ -1,6 +1,6 @@
 """Frames: how payloads are delimited in a stream of bytes.
 
-Connections between participants use them, and so does the socket between a replica and its executor. This module does
+Connections between messengers use them, and so does the socket between a replica and its executor. This module does
 no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not have to load.
 """
 

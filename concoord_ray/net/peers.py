@@ -1,6 +1,6 @@
 """All connections of one process: those that it dials and keeps open, and those that it has accepted.
 
-The participant says which members to stay connected to, and addresses its messages to members; ``Peers`` chooses the
+The messenger says which members to stay connected to, and addresses its messages to members; ``Peers`` chooses the
 connection. It prefers a connection that this process dialed to one that it accepted, so that each direction between two
 members has its own connection.
 
@@ -233,7 +233,7 @@ class Target(NamedTuple):
 
 
 class PeerHandler(Protocol):
-    """Callbacks of ``Peers`` to its participant, on the event loop."""
+    """Callbacks of ``Peers`` to its messenger, on the event loop."""
 
     def peer_connected(self, member: Member) -> None:
         """Handle a new connection with ``member``. A member may have more than one connection."""

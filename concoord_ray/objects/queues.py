@@ -28,7 +28,7 @@ from concoord_ray.objects.bases import (
     ShippedContainer,
     ShippedPrimitive,
 )
-from concoord_ray.pickling.opaque_values import SealedValue, for_reader, opened
+from concoord_ray.pickling.opaque_values import OpaqueValue, for_reader, opened
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
@@ -433,14 +433,14 @@ class PriorityQueue(Queue[T]):
     are equal to those of another item.
     """
 
-    #: Whether an item has ever had a sealed field. Until then Python can compare the items by itself.
-    _has_sealed = False
+    #: Whether an item has ever had an opaque field. Until then Python can compare the items by itself.
+    _has_opaque = False
 
     @override
     def _index(self, item: _QueueItem) -> int:
-        if _is_partly_sealed(item.value):
-            self._has_sealed = True
-        key: Any = self._rank if self._has_sealed else _value
+        if _is_partly_opaque(item.value):
+            self._has_opaque = True
+        key: Any = self._rank if self._has_opaque else _value
         first = bisect_left(self._items, key(item), key=key)
         last = bisect_right(self._items, key(item), first, key=key)
         return bisect_left(self._items, item.number, first, last, key=_number)
@@ -450,11 +450,11 @@ class PriorityQueue(Queue[T]):
 
     @override
     def _for_reader(self, value: Any) -> Any:
-        return tuple(for_reader(self, field) for field in value) if _is_partly_sealed(value) else value
+        return tuple(for_reader(self, field) for field in value) if _is_partly_opaque(value) else value
 
 
-def _is_partly_sealed(value: Any) -> bool:
-    return type(value) is tuple and SealedValue in map(type, value)
+def _is_partly_opaque(value: Any) -> bool:
+    return type(value) is tuple and OpaqueValue in map(type, value)
 
 
 class _Rank:

@@ -32,7 +32,7 @@ import msgspec
 from concoord_ray.config import Config
 from concoord_ray.paxos.leader import LATE_S, Leader
 from concoord_ray.paxos.log import Truncation
-from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, Outputs, Ping, Send, Thrift, View, position_of
+from concoord_ray.paxos.messages import BOTTOM, Ballot, Member, Outputs, Ping, Send, Thrift, View, ordinal_of
 
 #: The nonce of pings that belong to no round.
 _NO_ROUND = -1
@@ -276,12 +276,12 @@ class LeaderElection:
     def schedule_candidacy(self, now_s: float, replicas: int, behind: int) -> None:
         """Schedule this replica's candidacy, staggered so that the replicas try one after another.
 
-        The replicas take turns in the order of ``position_of(index)``, starting after ``behind`` and wrapping around at
+        The replicas take turns in the order of ``ordinal_of(index)``, starting after ``behind`` and wrapping around at
         ``replicas``.
         """
         self.leader = None
         self._is_in_line = True
-        places = (position_of(self._me.index) - behind - 1) % replicas
+        places = (ordinal_of(self._me.index) - behind - 1) % replicas
         self.deadline_s = now_s + places * self._line_step_s * (1 + self._rng.random())
 
     def become_candidate(self, now_s: float) -> None:

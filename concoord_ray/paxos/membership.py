@@ -10,7 +10,7 @@ majority of the current acceptors has accepted the stop-sign that names it.
 - A replica that answers but has long made no progress is left out in the same way, if the view has another working
   replica besides the leader. Otherwise it would hold up truncation for everybody.
 - A member moves to another node by being replaced with a successor: acceptor 2 with acceptor 102, for example. The two
-  have the same position (``position_of``). The successor enters the view as soon as it answers and, if it is a replica,
+  have the same ordinal (``ordinal_of``). The successor enters the view as soon as it answers and, if it is a replica,
   has caught up. This is never undone, so a member that was replaced can be stopped.
 """
 
@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES, Truncation, is_long
-from concoord_ray.paxos.messages import Member, View, position_of
+from concoord_ray.paxos.messages import Member, View, ordinal_of
 
 #: An acceptor counts as alive if it has answered within this many heartbeats.
 _ALIVE_HEARTBEATS = 5
@@ -52,9 +52,9 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     view = next(iter(views), None)
     if len(standings) != size.replicas or len(views) != 1 or view is None or view.first_slot <= resized_slot:
         return False
-    if Size(len(view.acceptors), len(view.replicas)) != size or max(map(position_of, view.replicas)) >= size.replicas:
+    if Size(len(view.acceptors), len(view.replicas)) != size or max(map(ordinal_of, view.replicas)) >= size.replicas:
         return False
-    if any(position_of(acceptor.index) >= size.acceptors for acceptor in view.acceptors):
+    if any(ordinal_of(acceptor.index) >= size.acceptors for acceptor in view.acceptors):
         return False
     saved = sum(durable_slot >= view.first_slot for _, durable_slot in standings)
     return saved >= min(COPIES, size.replicas)
@@ -121,15 +121,15 @@ class ViewPlanner:
         """Return the acceptors and replicas that the view should have."""
         self._forget(view)
         alive_since_s = now_s - _ALIVE_HEARTBEATS * self._config.heartbeat_interval_s
-        named = {position_of(member.index): member for member in view.acceptors}
+        named = {ordinal_of(member.index): member for member in view.acceptors}
         newest = {
-            position_of(index): member
+            ordinal_of(index): member
             for index, member in sorted(self._reported.items())
             if self._answers(member, alive_since_s)
         }
         acceptors: list[Member] = []
-        for position in range(self.size.acceptors):
-            member, other = named.get(position), newest.get(position)
+        for ordinal in range(self.size.acceptors):
+            member, other = named.get(ordinal), newest.get(ordinal)
             if member is None or (other is not None and self._replaces(other, member, now_s)):
                 member = other
             if member is not None:
@@ -143,22 +143,22 @@ class ViewPlanner:
             return not self._heard_since(member, now_s - _REPLACE_AFTER_S)
         return other.index > member.index
 
-    def _replica_for(self, position: int, view: View, truncation: Truncation) -> int:
-        """Return the index of the replica that the next view should have at ``position`` (see ``position_of``).
+    def _replica_for(self, ordinal: int, view: View, truncation: Truncation) -> int:
+        """Return the index of the replica that the next view should have at ``ordinal`` (see ``ordinal_of``).
 
-        For position 2, that is replica 2 until a successor such as replica 102 has caught up.
+        For ordinal 2, that is replica 2 until a successor such as replica 102 has caught up.
         """
-        held = view.replica_at(position)
-        there = [replica.index for replica in truncation.progress if position_of(replica.index) == position]
+        held = view.replica_at(ordinal)
+        there = [replica.index for replica in truncation.progress if ordinal_of(replica.index) == ordinal]
         if held is None:
-            return max(there, default=position)
+            return max(there, default=ordinal)
         return max([held, *(index for index in there if truncation.has_caught_up(index, view))])
 
     def _wanted_replicas(self, view: View, truncation: Truncation, log_bytes: int) -> tuple[int, ...]:
         """Return the indices of the next view's replicas, or ``view.replicas`` if no wanted replica is reachable."""
         wanted = []
-        for position in range(self.size.replicas):
-            index = self._replica_for(position, view, truncation)
+        for ordinal in range(self.size.replicas):
+            index = self._replica_for(ordinal, view, truncation)
             if index == self._index or index in view.replicas:
                 keep = index == self._index or not (truncation.is_away(index) and is_long(log_bytes, self._config))
             else:

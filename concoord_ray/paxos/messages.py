@@ -38,8 +38,8 @@ class Role(str, Enum):
 SUCCESSOR_STEP = 100
 
 
-def position_of(index: int) -> int:
-    """Return the number, or position, that a member shares with its successors: 2 for the indices 2, 102 and 202."""
+def ordinal_of(index: int) -> int:
+    """Return the number, or ordinal, that a member shares with its successors: 2 for the indices 2, 102 and 202."""
     return index % SUCCESSOR_STEP
 
 
@@ -84,9 +84,9 @@ class View(msgspec.Struct, frozen=True, array_like=True):
         """Return whether ``member`` is an acceptor or a replica of this view."""
         return member in self.acceptors or (member.role is Role.REPLICA and member.index in self.replicas)
 
-    def replica_at(self, position: int) -> int | None:
-        """Return the index of the view's replica whose ``position_of`` is ``position``, or None if there is none."""
-        return next((index for index in self.replicas if position_of(index) == position), None)
+    def replica_at(self, ordinal: int) -> int | None:
+        """Return the index of the view's replica whose ``ordinal_of`` is ``ordinal``, or None if there is none."""
+        return next((index for index in self.replicas if ordinal_of(index) == ordinal), None)
 
 
 class Thrift(msgspec.Struct, frozen=True):

@@ -50,7 +50,7 @@ from concoord_ray.paxos.messages import (
     Thrift,
     View,
     following_view,
-    position_of,
+    ordinal_of,
     stop_sign,
 )
 
@@ -148,8 +148,8 @@ class EpochSync:
         A successor that has yet to replace a replica of the view is left out: calls must not wait while it fetches a
         snapshot.
         """
-        held = {position_of(index): index for index in view.replicas}
-        return {each for each in self._connected_at_s if each.index <= held.get(position_of(each.index), each.index)}
+        held = {ordinal_of(index): index for index in view.replicas}
+        return {each for each in self._connected_at_s if each.index <= held.get(ordinal_of(each.index), each.index)}
 
     def _awaits_word(self, view: View) -> bool:
         """Return whether a connected replica has reported nothing yet, and is not known to be silent."""
@@ -401,7 +401,7 @@ class Replica:
         if member == self.election.leader:
             self.election.patience.expect_election()
             last = self.me if self.is_lagging else member
-            self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=position_of(last.index))
+            self.election.schedule_candidacy(now_s, len(self.view.replicas), behind=ordinal_of(last.index))
 
     def tick(self, now_s: float) -> None:
         """Handle timeouts and periodic work. Call this several times per heartbeat interval, or see ``due_at_s``."""
@@ -593,7 +593,7 @@ class Replica:
         if was_leading and self.me.index in view.replicas:
             self._scout(now_s)
         elif (leader := self.election.leader) is not None and leader.index not in view.replicas:
-            self.election.schedule_candidacy(now_s, len(view.replicas), behind=position_of(leader.index))
+            self.election.schedule_candidacy(now_s, len(view.replicas), behind=ordinal_of(leader.index))
 
     # Learning.
 

@@ -121,7 +121,7 @@ class _ContentWalk(Walk):
 
 
 def _reader_of(cls: type, readers: dict[str, Callable[[Any], list[Any]]]) -> Callable[[Any], list[Any]] | None:
-    """Return the function of ``array_digests`` for a class. None if it has none, or a user's subclass pickles itself."""
+    """Return the reader in ``array_digests`` for a class. None if it has none, or a user's subclass pickles itself."""
     pickled_by: set[str] = set()
     for base in cls.__mro__:
         package, _, name = type_name(base).partition(".")

@@ -1,13 +1,13 @@
-"""Sealed values: a container keeps a value as the bytes that the caller sent, and hands those bytes back.
+"""Opaque values: a container keeps a value as the bytes that the caller sent, and hands those bytes back.
 
 So replicas need neither the value's libraries nor the time to unpickle it. A value takes this way:
 
 1. A shipped class declares by ``@stores`` which parameters it only stores. The caller pickles each such argument apart
-   from the others, as a ``SealedValue``. Small values of builtin types are cheaper as they are, and stay open.
-2. The replica stores the ``SealedValue``. It opens the value for a comparison, for an upgrade of one of the value's
+   from the others, as a ``OpaqueValue``. Small values of builtin types are cheaper as they are, and stay open.
+2. The replica stores the ``OpaqueValue``. It opens the value for a comparison, for an upgrade of one of the value's
    classes, and for user code (see ``for_reader``). A command opens it for good, because the code may change the value
    in place. A read opens a copy, since it runs on one replica only.
-3. A ``SealedValue`` in a result is opened by the caller, with the caller's own classes.
+3. A ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
 
 Three things stay outside of the bytes, as **parts**. A handle becomes its object on the replica, which so keeps that
 object alive. The code of a class is kept once for all values. The memory of an array is not copied into the bytes.
@@ -49,15 +49,15 @@ from concoord_ray.runtime.safe_repr import identity
 
 V = TypeVar("V")
 
-#: A value of builtin types is sealed if its pickle has at least this size. A smaller one is quicker to unpickle than a
-#: ``SealedValue`` is.
-_SEALED_BYTES = 2 << 10
+#: A value of builtin types is opaque if its pickle has at least this size. A smaller one is quicker to unpickle than a
+#: ``OpaqueValue`` is.
+_OPAQUE_BYTES = 2 << 10
 #: A ``bytes`` object of at least this size becomes a part, which saves copying it.
 _PART_BYTES = 64 << 10
 
 
 @stored("SealedValue")
-class SealedValue(Closed):
+class OpaqueValue(Closed):
     """A pickled value with its parts. Once it is open, ``data`` is None, and the value is the only part."""
 
     __slots__ = ("data", "parts")
@@ -67,7 +67,7 @@ class SealedValue(Closed):
         self.parts = parts
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return SealedValue, (self.data, self.parts)
+        return OpaqueValue, (self.data, self.parts)
 
     def __repr__(self) -> str:
         return repr(self.parts[0]) if self.data is None else "<a pickled value>"
@@ -84,7 +84,7 @@ class SealedValue(Closed):
         context = executing()
         if context is None:  # As in a user's ``__getstate__``.
             return self.load(GroupTable({}).load)
-        return context.effects.unseal(context.object_id or object_id, self)
+        return context.effects.open_opaque(context.object_id or object_id, self)
 
     def load(self, load: Callable[[bytes, Resolve], Any], *, for_good: bool = False, copies: bool = True) -> Any:
         """Unpickle the value with the function ``load``. With ``for_good``, keep the value in place of its bytes.
@@ -94,7 +94,7 @@ class SealedValue(Closed):
 
         def resolve(index: int, _: None) -> Any:
             part = self.parts[index]
-            if type(part) is _SealedClass:
+            if type(part) is _OpaqueClass:
                 return part.pickled
             return bytearray(part) if copies and type(part) is bytearray else part
 
@@ -106,11 +106,11 @@ class SealedValue(Closed):
 
     def versions(self) -> list[Version]:
         """Return the versions of the classes in the bytes, except for those that were sent by name."""
-        return [part.version for part in self.parts if type(part) is _SealedClass]
+        return [part.version for part in self.parts if type(part) is _OpaqueClass]
 
 
-class _SealedClass:
-    """A pickled class. All sealed values of a process that have this class share one instance."""
+class _OpaqueClass:
+    """A pickled class. All opaque values of a process that have this class share one instance."""
 
     __slots__ = ("__weakref__", "_encoded", "_python", "version")
 
@@ -120,7 +120,7 @@ class _SealedClass:
         self._python = python
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _sealed_class, (tuple(self.version), self._encoded, self._python)
+        return _opaque_class, (tuple(self.version), self._encoded, self._python)
 
     def pickled(self) -> bytes:
         """Return the pickle, for a process that does not have the class. Raises OtherPython if it cannot run there."""
@@ -129,12 +129,12 @@ class _SealedClass:
         return self._encoded
 
 
-_classes: WeakValueDictionary[tuple[Any, ...], _SealedClass] = WeakValueDictionary()
+_classes: WeakValueDictionary[tuple[Any, ...], _OpaqueClass] = WeakValueDictionary()
 
 
 @stored("sealed_class")
-def _sealed_class(version: tuple[Any, ...], encoded: bytes, python: tuple[int, int]) -> _SealedClass:
-    return _classes.setdefault((version, encoded, python), _SealedClass(Version(*version), encoded, python))
+def _opaque_class(version: tuple[Any, ...], encoded: bytes, python: tuple[int, int]) -> _OpaqueClass:
+    return _classes.setdefault((version, encoded, python), _OpaqueClass(Version(*version), encoded, python))
 
 
 @stored("sealed_bytecode")
@@ -144,13 +144,13 @@ def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tupl
     return make(*args)
 
 
-# Sealing.
+# Making values opaque.
 
 #: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
 _Reductions = dict[int, tuple[type, Any]]
 
 
-class _SealingPickler(ValuePickler):
+class _OpaquePickler(ValuePickler):
     """Pickles one value, and collects its parts."""
 
     def __init__(self, file: io.BytesIO, classes: _Reductions) -> None:
@@ -165,7 +165,7 @@ class _SealingPickler(ValuePickler):
         if kind in PLAIN_TYPES:
             if kind is not bytes or len(obj) < _PART_BYTES:
                 return None
-        elif not (issubclass(kind, (Reference, pickle.PickleBuffer, _SealedClass)) or identity(obj) in self._objects):
+        elif not (issubclass(kind, (Reference, pickle.PickleBuffer, _OpaqueClass)) or identity(obj) in self._objects):
             return None
         index = self._indexes.setdefault(identity(obj), len(self.parts))
         if index == len(self.parts):
@@ -189,11 +189,11 @@ class _SealingPickler(ValuePickler):
 
     @override
     def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
-        return _sealed_class(tuple(version), encoded, PYTHON)
+        return _opaque_class(tuple(version), encoded, PYTHON)
 
 
-def seal(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
-    """Return a value as a ``SealedValue``, or unchanged if it is cheaper so. Raises whatever pickling the value raises.
+def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
+    """Return a value as a ``OpaqueValue``, or unchanged if it is cheaper so. Raises whatever pickling the value raises.
 
     ``objects`` is as for ``encode``. The result shares the memory of arrays with the value, so encode it at once.
     """
@@ -201,56 +201,56 @@ def seal(value: Any, classes: _Reductions | None = None, objects: Callable[[], O
         return value
     data = builtin_pickle(value)
     if data is not None:
-        return value if len(data) < _SEALED_BYTES else SealedValue(data)
+        return value if len(data) < _OPAQUE_BYTES else OpaqueValue(data)
     file = io.BytesIO()
-    pickler = _SealingPickler(file, {} if classes is None else classes)
+    pickler = _OpaquePickler(file, {} if classes is None else classes)
     pickler.objects = objects
     pickler.dump(value)
-    return SealedValue(file.getvalue(), tuple(pickler.parts))
+    return OpaqueValue(file.getvalue(), tuple(pickler.parts))
 
 
-def _seal_after_first(value: Any, classes: _Reductions) -> Any:
-    return (*value[:1], *(seal(field, classes) for field in value[1:])) if type(value) is tuple else value
+def _opaque_after_first(value: Any, classes: _Reductions) -> Any:
+    return (*value[:1], *(make_opaque(field, classes) for field in value[1:])) if type(value) is tuple else value
 
 
-def _seal_pair(pair: Any, classes: _Reductions) -> Any:
-    return _seal_after_first(tuple(pair), classes) if type(pair) in (tuple, list) else pair
+def _opaque_pair(pair: Any, classes: _Reductions) -> Any:
+    return _opaque_after_first(tuple(pair), classes) if type(pair) in (tuple, list) else pair
 
 
-def _seal_as(shape: Shape, argument: Any) -> Any:
-    """Seal the values in an argument. An argument that does not have this shape is left for the method to judge."""
+def _opaque_as(shape: Shape, argument: Any) -> Any:
+    """Make the values in an argument opaque. An argument of another shape is left for the method to judge."""
     classes: _Reductions = {}
     if shape is Shape.WHOLE:
-        return seal(argument, classes)
+        return make_opaque(argument, classes)
     if shape is Shape.AFTER_FIRST:
-        return _seal_after_first(argument, classes)
+        return _opaque_after_first(argument, classes)
     # An iterator is not read here, since the fingerprint for an idempotency key is still to be taken of it.
     if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
         return argument
     if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
-        return {key: seal(value, classes) for key, value in dict(argument).items()}
-    seal_one = seal if shape is Shape.EACH else _seal_pair if shape is Shape.VALUES else _seal_after_first
-    return [seal_one(each, classes) for each in argument]
+        return {key: make_opaque(value, classes) for key, value in dict(argument).items()}
+    opaque_one = make_opaque if shape is Shape.EACH else _opaque_pair if shape is Shape.VALUES else _opaque_after_first
+    return [opaque_one(each, classes) for each in argument]
 
 
-def seal_arguments(
+def make_arguments_opaque(
     parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return a call's arguments, with those for the stored ``parameters`` sealed."""
+    """Return a call's arguments, with those for the stored ``parameters`` opaque."""
     for each in parameters:
         at = each.position
         if at is not None and at < len(args):
             if type(args[at]) not in PLAIN_TYPES:
-                args = (*args[:at], _seal_as(each.shape, args[at]), *args[at + 1 :])
+                args = (*args[:at], _opaque_as(each.shape, args[at]), *args[at + 1 :])
         elif each.name in kwargs:
-            kwargs = {**kwargs, each.name: _seal_as(each.shape, kwargs[each.name])}
+            kwargs = {**kwargs, each.name: _opaque_as(each.shape, kwargs[each.name])}
     return args, kwargs
 
 
-def seal_values(
+def make_values_opaque(
     parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
 ) -> list[Any]:
-    """Return the ``values`` for the ``Placeholder`` arguments of a call, sealed as ``seal_arguments`` would.
+    """Return the ``values`` for the ``Placeholder`` arguments of a call, opaque as ``make_arguments_opaque`` would.
 
     A value stays open if the call also passes it for another kind of parameter, such as a key.
     """
@@ -260,37 +260,37 @@ def seal_values(
         if type(argument) is Placeholder:
             shape = shapes.get(place)
             found[argument.position] = shape if found.get(argument.position, shape) is shape else None
-    return [value if (shape := found[at]) is None else _seal_as(shape, value) for at, value in enumerate(values)]
+    return [value if (shape := found[at]) is None else _opaque_as(shape, value) for at, value in enumerate(values)]
 
 
 # On a replica.
 
 
 class GroupTable(ClassTable):
-    """A ``ClassTable`` for pickles that may contain sealed values."""
+    """A ``ClassTable`` for pickles that may contain opaque values."""
 
     #: The class whose method gets the values. Unless it declares that it stores values, they are opened on arrival. A
-    #: handle seals them for such a class if it is older than an upgrade.
+    #: handle makes them opaque for such a class if it is older than an upgrade.
     receiver: type = object
 
     @override
     def makers(self) -> Makers:
-        arriving = SealedValue if stored_shapes(self.receiver) else lambda *fields: SealedValue(*fields).load(self.load)
-        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): SealedValue}
+        arriving = OpaqueValue if stored_shapes(self.receiver) else lambda *fields: OpaqueValue(*fields).load(self.load)
+        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
 
 
 def opened(value: V, object_id: int = 0) -> V:
-    """Return a stored value itself, whether or not it is sealed. ``object_id`` is as for ``SealedValue.open``."""
-    return cast("V", cast("SealedValue", value).open(object_id)) if type(value) is SealedValue else value
+    """Return a stored value itself, whether or not it is opaque. ``object_id`` is as for ``OpaqueValue.open``."""
+    return cast("V", cast("OpaqueValue", value).open(object_id)) if type(value) is OpaqueValue else value
 
 
 def for_reader(container: object, value: V) -> V:
     """Return a value of ``container`` as one of the container's methods must return it.
 
-    The value stays sealed only if it goes straight to a caller: the call is to this very container, and its class is
+    The value stays opaque only if it goes straight to a caller: the call is to this very container, and its class is
     not a user's subclass. In every other case user code gets the result, and sees the value itself.
     """
-    if type(value) is not SealedValue or (cast("SealedValue", value).data is not None and _answers_caller(container)):
+    if type(value) is not OpaqueValue or (cast("OpaqueValue", value).data is not None and _answers_caller(container)):
         return value
     return opened(value)
 
@@ -301,13 +301,13 @@ def _answers_caller(container: object) -> bool:
 
 
 class _Payload:
-    """Pickles a sealed value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
+    """Pickles an opaque value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
 
-    def __init__(self, sealed: SealedValue) -> None:
-        self._sealed = sealed
+    def __init__(self, opaque: OpaqueValue) -> None:
+        self._opaque = opaque
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _payload, (self._sealed.data, self._sealed.parts)
+        return _payload, (self._opaque.data, self._opaque.parts)
 
 
 class _ResultPickler(ValuePickler):
@@ -317,9 +317,9 @@ class _ResultPickler(ValuePickler):
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) in PAYLOAD_FIELDS:
             value = payload_of(obj)
-            if type(value) is not SealedValue or value.data is None:
-                value = seal(opened(value), objects=lambda: self._objects)
-            if type(value) is SealedValue:
+            if type(value) is not OpaqueValue or value.data is None:
+                value = make_opaque(opened(value), objects=lambda: self._objects)
+            if type(value) is OpaqueValue:
                 return (
                     vars(copyreg)["__newobj__"],
                     (type(obj),),
@@ -339,8 +339,8 @@ def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
 class _NotUnpickled(Closed):
     """A value in a record that this process could not unpickle. A process that is given the record tries again."""
 
-    def __init__(self, sealed: SealedValue, why: str) -> None:
-        self._sealed = sealed
+    def __init__(self, opaque: OpaqueValue, why: str) -> None:
+        self._opaque = opaque
         self._why = why
 
     def __repr__(self) -> str:
@@ -351,7 +351,7 @@ class _NotUnpickled(Closed):
 
     @override
     def reduce_to_send(self) -> tuple[Any, ...]:
-        return _Payload(self._sealed).__reduce__()
+        return _Payload(self._opaque).__reduce__()
 
     @override
     def open(self) -> Any:
@@ -359,7 +359,7 @@ class _NotUnpickled(Closed):
 
 
 class _Opener:
-    """Opens the sealed values of one result."""
+    """Opens the opaque values of one result."""
 
     def __init__(self) -> None:
         #: The reason for each value outside of a record that could not be unpickled.
@@ -370,13 +370,13 @@ class _Opener:
         return {pickled_name(_arriving): self._arriving, pickled_name(_payload): self.payload_of}
 
     def load(self, data: bytes, parts: tuple[Any, ...]) -> Any:
-        return SealedValue(data, parts).load(self._types.load, copies=False)
+        return OpaqueValue(data, parts).load(self._types.load, copies=False)
 
     def payload_of(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         try:
             return self.load(data, parts)
         except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
-            return _NotUnpickled(SealedValue(data, parts), why_unreadable(error))
+            return _NotUnpickled(OpaqueValue(data, parts), why_unreadable(error))
 
     def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
         value = self.payload_of(data, parts)

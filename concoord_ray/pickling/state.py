@@ -105,7 +105,7 @@ class DroppingPickler(StatePickler):
     """
 
     def __init__(self, dropped: list[type], *arguments: Any) -> None:
-        """The types of the dropped values are appended to ``dropped``. ``constructor_arguments`` go to the next base class."""
+        """The types of the dropped values are appended to ``dropped``. ``arguments`` go to the next base class."""
         super().__init__(*arguments)
         self._dropped = dropped
 

@@ -70,16 +70,16 @@ Faults of user code:
 
 - R20. User code runs only in the executor process. A crash, a hang, a lack of memory or a missing library does not
   by itself settle the call's outcome: the replica rolls back to the start of that slot, and waits.
-- R21. Only a verdict in the log skips an entry or quarantines an object. It names an earlier slot and entry, and
-  applies from there on every replica. A leader proposes no verdict while it knows of a replica that has executed that
-  slot without a fault, unless that replica's state is wrong. A new leader executes nothing before it has learned the
-  verdicts of earlier leaders. A crash or hang quarantines only the object that was called, since the rollback has left
-  its group in a good state. A call that gives a grant back, such as ``release``, still takes effect on a quarantined
-  object: at once, or when the quarantine ends.
-- R22. A verdict says which of the skipped calls may have been answered. If the log shows that a leader has executed
-  them, they are stored, and run when the object is resumed or upgraded. Otherwise the error names the slots in doubt,
-  and a constructor or an upgrade is only undone.
-- R23. A replica that has executed what a verdict skips rolls back; if it cannot, it restores another replica's
+- R21. Only a fault record in the log skips an entry or quarantines an object. It names an earlier slot and entry, and
+  applies from there on every replica. A leader proposes no fault record while it knows of a replica that has executed
+  that slot without a fault, unless that replica's state is wrong. A new leader executes nothing before it has learned
+  the fault records of earlier leaders. A crash or hang quarantines only the object that was called, since the rollback
+  has left its group in a good state. A call that gives a grant back, such as ``release``, still takes effect on a
+  quarantined object: at once, or when the quarantine ends.
+- R22. A fault record says which of the skipped calls may have been answered. If the log shows that a leader has
+  executed them, they are stored, and run when the object is resumed or upgraded. Otherwise the error names the slots in
+  doubt, and a constructor or an upgrade is only undone.
+- R23. A replica that has executed what a fault record skips rolls back; if it cannot, it restores another replica's
   snapshot before it leads. Its own state becomes the ensemble's only if no other replica leads, and the object's error
   then says so.
 - R24. The log may be replayed with other versions of libraries than it first ran with. So batches record which earlier

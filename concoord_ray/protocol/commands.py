@@ -1,4 +1,4 @@
-"""The records of the log: batches, their entries, the commands in these, and verdicts.
+"""The records of the log: batches, their entries, the commands in these, and fault records.
 
 A client's request is an ``Entry``: one command of one session, numbered by the client. The leader stamps the waiting
 entries as one ``Batch``, the value of one slot. ``Entry.command`` stays bytes until the executor decodes it.
@@ -25,9 +25,10 @@ from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
 LARGE_BYTES = 256 << 10
-#: Values of ``Verdict.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
+#: Values of ``FaultRecord.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
 BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
-#: ``Verdict.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the verdict.
+#: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
+#: record.
 OUTSIDE_LOG = -1
 #: The versions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
 #: log as it was executed. ``RULES_0_1`` is that of release 0.1.0, and ``RULES_0_2`` that of 0.2.0.
@@ -56,7 +57,7 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class FaultKind(IntEnum):
-    """The kind of user code that a verdict blames. The kind determines how the verdict is applied."""
+    """The kind of user code that a fault record blames. The kind determines how the fault record is applied."""
 
     #: A method, a guard, a timer, or anything else that no longer runs once its object is suspended.
     OTHER = 0
@@ -76,11 +77,11 @@ class FaultKind(IntEnum):
     REPLY = 7
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
+class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
     """A record of a fault in user code. Once it is in the log, it quarantines ``objects``.
 
     The quarantine takes effect just before the entry at fault, which has the index ``entry`` in the slot ``slot``. That
-    slot may be earlier than the slot that carries the verdict (Rule R21).
+    slot may be earlier than the slot that carries the fault record (Rule R21).
     """
 
     objects: tuple[int, ...]
@@ -142,7 +143,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     crowded: tuple[int, ...] = ()
     #: The leader had executed every slot below this one.
     applied_below: int = 0
-    verdicts: tuple[Verdict, ...] = ()
+    fault_records: tuple[FaultRecord, ...] = ()
     #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token issued
     #: before slot ``applied_below``, or the first of the leader's generation if that is higher. ``raised`` has (slot,
     #: object id) of each call that raised in the last ``checked_slots`` slots before ``applied_below``.
@@ -267,7 +268,7 @@ class Shape(IntEnum):
 
 @stored("StoredParameter")
 class StoredParameter(msgspec.Struct, frozen=True, array_like=True):
-    """A parameter of a method whose values the object only stores, so that the caller seals them."""
+    """A parameter of a method whose values the object only stores, so that the caller makes them opaque."""
 
     name: str
     #: None if it can only be given by name.
@@ -374,11 +375,11 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     ensembles: tuple[str, ...] = ()
 
 
-class LinkParts(_Command, frozen=True, array_like=True, tag=43):
-    """Set ``ObjectInfo.parts`` of a family, once all its ensembles have it. The result is the new ``ObjectInfo``."""
+class LinkShards(_Command, frozen=True, array_like=True, tag=43):
+    """Set ``ObjectInfo.shards`` of a family, once all its ensembles have it. The result is the new ``ObjectInfo``."""
 
     object_id: int
-    parts: tuple[tuple[str, int], ...]
+    shards: tuple[tuple[str, int], ...]
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
@@ -401,7 +402,7 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     #: Like ``classes``, but found by the caller's process instead of named by the user. A change in these classes alone
     #: does not count as a new version of the object.
     spares: dict[bytes, bytes] = {}
-    #: Identifies a forced upgrade of a family in several ensembles, so that its repeat skips the parts it has reached.
+    #: Identifies a forced upgrade of a family in several ensembles, so that its repeat skips the shards it has reached.
     upgrade_id: bytes = b""
 
 
@@ -500,7 +501,7 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     #: The page has only ids between these two. If ``below`` is 0, it is the id of the next new object.
     after: int = 0
     below: int = 0
-    #: If this is the id of a family, the page has only the objects for its keys, with subscripts in place of names.
+    #: If this is the id of a family, the page has only the objects for its keys, with key texts in place of names.
     family: int = 0
 
 
@@ -671,7 +672,7 @@ Command = Union[
     SetLease,
     ExpireSession,
     Create,
-    LinkParts,
+    LinkShards,
     Upgrade,
     Delete,
     Call,
@@ -713,20 +714,21 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     version: int = 1
     #: The id of the family that the object is, or belongs to; otherwise 0.
     family: int = 0
-    #: The subscript of the object's key in its family; empty for the family itself.
-    subscript: str = ""
-    #: For a family that spreads over several ensembles: their names. Each has a *part*, a family with some of the keys.
+    #: The text of the object's key in its family; empty for the family itself.
+    key_text: str = ""
+    #: For a family that spreads over several ensembles: their names. Each has a *shard*, a family with some of the
+    #: keys.
     ensembles: tuple[str, ...] = ()
-    #: The ensemble's id and the family's id for each part. While this is empty, not all parts are known to exist, and
+    #: The ensemble's id and the family's id for each shard. While this is empty, not all shards are known to exist, and
     #: no key may be called: a process with another list may yet take the name in one of these ensembles.
-    parts: tuple[tuple[str, int], ...] = ()
-    #: Whether this part is being deleted. It serves no key, but keeps the name until the same is true of all parts.
+    shards: tuple[tuple[str, int], ...] = ()
+    #: Whether this shard is being deleted. It serves no key, but keeps the name until the same is true of all shards.
     is_closed: bool = False
 
     @property
     def is_family(self) -> bool:
         """Whether this describes a family."""
-        return self.family != 0 and not self.subscript
+        return self.family != 0 and not self.key_text
 
 
 class Outcome(IntEnum):
@@ -830,7 +832,7 @@ def decode_outline(value: bytes) -> Batch:
     return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_outline(value)
 
 
-def has_raised(fault: Verdict, later: Iterable[Batch]) -> bool | None:
+def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
     """Return whether the leader saw a call raise in the fault's slot and on the fault's object.
 
     The leader records this in the ``later`` batches. Returns None if they do not cover that slot.

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, Verdict
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord
 
 #: Step, slot, entry, object, method and kind. The last byte, which each mark clears, is set by ``Marker.collecting``.
 _LAYOUT = struct.Struct("=4q126sBx")
@@ -35,10 +35,10 @@ class Position(NamedTuple):
     #: Whether the garbage collector has interrupted that code.
     is_collecting: bool
 
-    def fault(self, cause: str, *, is_missing_code: bool = False) -> Verdict:
-        """Return a verdict that blames this code."""
+    def fault(self, cause: str, *, is_missing_code: bool = False) -> FaultRecord:
+        """Return a fault record that blames this code."""
         cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
-        return Verdict((self.object_id,), self.method, cause, self.slot, self.entry, self.kind, is_missing_code)
+        return FaultRecord((self.object_id,), self.method, cause, self.slot, self.entry, self.kind, is_missing_code)
 
 
 class Marker:

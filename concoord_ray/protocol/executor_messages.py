@@ -6,7 +6,7 @@ from typing import Union
 
 import msgspec
 
-from concoord_ray.protocol.commands import Reading, ReplyDigests, Verdict
+from concoord_ray.protocol.commands import FaultRecord, Reading, ReplyDigests
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 
@@ -21,10 +21,10 @@ class _JobMessage(msgspec.Struct, array_like=True, gc=False):
 
 
 class Execute(_JobMessage, tag=1):
-    """Execute the next slots, given the verdicts about them, and then the reads. The response is ``Executed``."""
+    """Execute the next slots, given the fault records about them, and then the reads. The response is ``Executed``."""
 
     values: list[bytes]
-    verdicts: list[Verdict]
+    fault_records: list[FaultRecord]
     reads: list[Reading]
     #: Whether to exempt all objects that exist at the end of this job from garbage collection, for good. It is set
     #: after a finalizer has crashed or hung during a collection.
@@ -69,9 +69,9 @@ class Save(_JobMessage, tag=7):
     """Take a snapshot. Leave out the groups whose pickling has crashed or hung."""
 
     #: The faults of the attempts at this snapshot so far.
-    faults: list[Verdict]
+    faults: list[FaultRecord]
     #: The faults of earlier snapshots. Their groups are tried again unless they are frozen.
-    earlier: list[Verdict]
+    earlier: list[FaultRecord]
     #: Whether the process was forked for this snapshot. Otherwise calls wait for it.
     is_fork: bool = True
 
@@ -81,9 +81,9 @@ class Saved(_JobMessage, tag=8):
 
     slot: int
     #: The faults from ``Save.faults`` and ``Save.earlier`` whose groups were left out of the snapshot.
-    omitted: list[Verdict]
+    omitted: list[FaultRecord]
     #: One for each group that could not be restored from the snapshot, and has yet to be quarantined.
-    faults: list[Verdict]
+    faults: list[FaultRecord]
     #: What libraries have warned of meanwhile, such as a value that their pickles leave out.
     warnings: list[str] = []
 
@@ -92,7 +92,7 @@ class RequestFailed(_JobMessage, tag=9):
     """The response to a request that raised. The process's state is undefined from now on."""
 
     #: Its ``objects`` are empty if no user code is to blame.
-    fault: Verdict
+    fault: FaultRecord
 
 
 ExecutorRequest = Union[Execute, Fork, Piece, Restore, Save]

@@ -8,7 +8,7 @@ from concoord_ray.errors import (
     FrameTooLarge,
 )
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import Quarantine, ReplyDigests, Verdict
+from concoord_ray.protocol.commands import FaultRecord, Quarantine, ReplyDigests
 from concoord_ray.protocol.messages import Reply
 
 
@@ -84,11 +84,13 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     expired: list[Expiry] = []
     #: Sessions with too many unacknowledged results.
     crowded: tuple[int, ...] = ()
-    #: The verdicts that these slots carry, and whether this replica had already executed calls that one of them skips.
-    verdicts: tuple[Verdict, ...] = ()
+    #: The fault records that these slots carry, and whether this replica had already executed calls that one of them
+    #: skips.
+    fault_records: tuple[FaultRecord, ...] = ()
     is_late: bool = False
-    #: One verdict for each command that raised. It applies only if the command did not raise on the leader (Rule R24).
-    raised: list[Verdict] = []
+    #: One fault record for each command that raised. It applies only if the command did not raise on the leader (Rule
+    #: R24).
+    raised: list[FaultRecord] = []
     last_token: int = 0
     #: The result of the last ``Flush`` among these slots; 0 if there was none.
     flushed_slot: int = 0
@@ -107,7 +109,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     replied: list[ReplyDigests] = []
     unchecked_slot: int = 0
     #: One fault for each slot and object whose replies are not those in the log (Rule R25).
-    differing: list[Verdict] = []
+    differing: list[FaultRecord] = []
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

@@ -1,7 +1,7 @@
 """The keys of a family, and the names of its objects.
 
 The object for the key 17 of the family "users" is the named object ``users[17]``, and that for "17" is ``users['17']``.
-Commands carry the text between the brackets, the *subscript*.
+Commands carry the text between the brackets, the *key text*.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 import zlib
 from typing import Any
 
-#: The id of a family and the subscript of one of its keys. Unlike an id, it stays valid while the key has no object.
+#: The id of a family and the text of one of its keys. Unlike an id, it stays valid while the key has no object.
 FamilyKey = tuple[int, str]
 
 #: The methods of a family itself. No class has methods of these names.
@@ -22,8 +22,8 @@ IDLE_TTL = "option idle_ttl"
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 
 
-def subscript_of(key: Any) -> str:
-    """Return the subscript of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
+def text_of_key(key: Any) -> str:
+    """Return the text of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
     if isinstance(key, str):
         str.encode(key)
         return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
@@ -32,22 +32,22 @@ def subscript_of(key: Any) -> str:
     return str(int(operator.index(key)))
 
 
-def key_of(subscript: str) -> str | int:
-    """Return the key that has this subscript."""
-    return subscript[1:-1] if subscript.startswith("'") else int(subscript)
+def key_of(key_text: str) -> str | int:
+    """Return the key that has this key text."""
+    return key_text[1:-1] if key_text.startswith("'") else int(key_text)
 
 
-def home_of(subscript: str, ensembles: tuple[str, ...]) -> str:
+def home_of(key_text: str, ensembles: tuple[str, ...]) -> str:
     """Return which of a family's ensembles has a key. Stored keys depend on this, so it must never change."""
-    return ensembles[zlib.crc32(subscript.encode()) % len(ensembles)]
+    return ensembles[zlib.crc32(key_text.encode()) % len(ensembles)]
 
 
-def keyed_name(family_name: str | None, subscript: str) -> str:
+def keyed_name(family_name: str | None, key_text: str) -> str:
     """Return the name of the object for a key."""
-    return f"{family_name}[{subscript}]"
+    return f"{family_name}[{key_text}]"
 
 
 def split_name(name: str) -> tuple[str, str]:
-    """Return the family's name and the subscript in a name. Both are empty if no key can have that name."""
+    """Return the family's name and the key text in a name. Both are empty if no key can have that name."""
     match = _KEYED_NAME.fullmatch(name)
     return ("", "") if match is None else (match[1], match[2])

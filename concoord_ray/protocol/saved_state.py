@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.commands import Batch, ReplyDigests, Verdict, decode_outline, encode_message
+from concoord_ray.protocol.commands import Batch, FaultRecord, ReplyDigests, decode_outline, encode_message
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import header
 
@@ -52,7 +52,7 @@ class SavedState(msgspec.Struct, frozen=True):
         return self.first_slot + len(self.values)
 
     def extended(self, segments: Iterable[Segment], origin: str) -> SavedState:
-        """Return this state with the slots of ``log_segments``, which may overlap it and one another.
+        """Return this state with the slots of ``segments``, which may overlap it and one another.
 
         Raises StorageCorrupt, which names ``origin``, if slots are missing or are another ensemble's.
         """
@@ -80,24 +80,26 @@ class SavedState(msgspec.Struct, frozen=True):
     def below(self, slot: int) -> SavedState:
         """Return this state without the slots from ``slot`` on. The snapshot stays as it is.
 
-        A dropped slot may carry a verdict that blames a call in a slot that stays. Such verdicts are appended in one
-        extra slot, because the calls that they blame never took effect (Rule R21). That slot also gets the digests
-        of the replies in the slots that stay (Rule R25).
+        A dropped slot may carry a fault record that blames a call in a slot that stays. Such fault records are appended
+        in one extra slot, because the calls that they blame never took effect (Rule R21). That slot also gets the
+        digests of the replies in the slots that stay (Rule R25).
         """
         first_slot = self.first_slot
         values = self.values[: max(0, slot - first_slot)]
         end = first_slot + len(values)
         dropped = list(map(decode_outline, self.values[len(values) :]))
         replied = tuple(each for batch in dropped for each in batch.replied if each.slot < end)
-        verdicts = tuple(
+        fault_records = tuple(
             replace(each, answered_below=min(each.answered_below, end)) if each.slot >= first_slot else each
             for batch in dropped
-            for each in batch.verdicts
+            for each in batch.fault_records
             if each.slot < end
         )
-        return replace(self, values=(*values, value_with(verdicts, replied)) if verdicts or replied else values)
+        return replace(
+            self, values=(*values, value_with(fault_records, replied)) if fault_records or replied else values
+        )
 
 
-def value_with(verdicts: tuple[Verdict, ...], replied: tuple[ReplyDigests, ...] = ()) -> bytes:
-    """Return the value of a slot that carries verdicts and digests of replies, and neither commands nor a time."""
-    return encode_message(Batch(0, 0, (), verdicts=verdicts, replied=replied))
+def value_with(fault_records: tuple[FaultRecord, ...], replied: tuple[ReplyDigests, ...] = ()) -> bytes:
+    """Return the value of a slot that carries fault records and digests of replies, and neither commands nor a time."""
+    return encode_message(Batch(0, 0, (), fault_records=fault_records, replied=replied))

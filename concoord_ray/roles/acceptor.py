@@ -22,14 +22,14 @@ from queue import Empty, SimpleQueue
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.disk.acceptor_storage import DurableStorage, Manifest, Stored, set_aside
+from concoord_ray.disk.acceptor_storage import DurableStorage, EnsembleMetadata, Stored, set_aside
 from concoord_ray.disk.files import open_furthest
 from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
-from concoord_ray.roles.messaging import Participant, ParticipantHandler, PeerSender, begin_again_if_free
+from concoord_ray.roles.messaging import MessageHandler, Messenger, PeerSender, begin_again_if_free
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
 from concoord_ray.roles.wire import WireMessage
 
@@ -43,20 +43,21 @@ _CHECK_INTERVAL_S = 1.0
 _JOURNAL_INTERVAL_S = 0.25
 
 
-class AcceptorRole(ParticipantHandler):
+class AcceptorRole(MessageHandler):
     """One acceptor of one ensemble."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
-        #: With ``storage=``, the acceptor answers nothing until it has stored a ``Manifest``, which a restart needs.
-        self._lacks_manifest = isinstance(self._data, DurableStorage) and not _is_current(self._data.manifest, boot)
+        #: With ``storage=``, the acceptor answers nothing until it has stored a ``EnsembleMetadata``, which a restart
+        #: needs.
+        self._lacks_metadata = isinstance(self._data, DurableStorage) and not _is_current(self._data.metadata, boot)
         interval_s = _CHECK_INTERVAL_S if boot.config.storage else min(_JOURNAL_INTERVAL_S, boot.config.disk_retry_s)
-        self.participant = Participant(
+        self.messenger = Messenger(
             boot, process, discovery, self, tick_interval_s=interval_s, incarnation=self._data.incarnation
         )
-        self._peer_sender = PeerSender(self.participant.peers, boot.config.retransmit_interval_s)
+        self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
         self._discovery = discovery
-        self._core = Acceptor(self.participant.me, page_bytes=boot.config.catch_up_page_bytes)
+        self._core = Acceptor(self.messenger.me, page_bytes=boot.config.catch_up_page_bytes)
         self._commits: GroupCommit | None = None
         self._joining: asyncio.Task[None] | None = None
         #: With ``storage=``: the task that writes removed files again, and why its last attempt failed. That task and
@@ -75,16 +76,16 @@ class AcceptorRole(ParticipantHandler):
             self._core.restore(self._data.load())
             if isinstance(self._data, DurableStorage):
                 self._commits = GroupCommit(self._append, loop, self.broken)
-            await self.participant.start()
+            await self.messenger.start()
         except BaseException:  # Otherwise the next attempt would find the data in use, and begin without them.
             await self._let_go()
             raise
-        if self._core.view is None or self._lacks_manifest:
-            self._joining = self.participant.fail_stop.watch(loop.create_task(self._join()))
+        if self._core.view is None or self._lacks_metadata:
+            self._joining = self.messenger.fail_stop.watch(loop.create_task(self._join()))
 
     async def stop(self) -> None:
         """Leave the ensemble, and close the data."""
-        await self.participant.stop()
+        await self.messenger.stop()
         await self._let_go()
 
     def measure(self) -> Meter:
@@ -107,7 +108,7 @@ class AcceptorRole(ParticipantHandler):
             return
         if isinstance(self._data, DurableStorage) and not self._data.is_intact:
             repair = asyncio.to_thread(self._repair, self._data)
-            self._repairing = self.participant.fail_stop.watch(asyncio.get_running_loop().create_task(repair))
+            self._repairing = self.messenger.fail_stop.watch(asyncio.get_running_loop().create_task(repair))
         else:
             self._storage_fault = ""
 
@@ -118,7 +119,7 @@ class AcceptorRole(ParticipantHandler):
                 copy = storage.write_copy()
             except StorageError as error:
                 if not self._storage_fault:
-                    logger.critical("%s has lost its files, and cannot write them now: %s", self.participant.me, error)
+                    logger.critical("%s has lost its files, and cannot write them now: %s", self.messenger.me, error)
                 self._storage_fault = str(error).rstrip(".")
             else:
                 self._data, self._storage_fault = storage.replaced_by(copy), ""
@@ -134,28 +135,28 @@ class AcceptorRole(ParticipantHandler):
     async def _join(self) -> None:
         """Join the first view. Later views come with the phase 1 messages of their leaders."""
         view = await self._discovery.view()
-        if self._commits is not None and self._lacks_manifest:
+        if self._commits is not None and self._lacks_metadata:
             self._commits.submit(
-                [manifest_of(self.participant.boot, view)], lambda: None
-            )  # No later answer is sent before the manifest is durable.
-            self._lacks_manifest = False
+                [metadata_of(self.messenger.boot, view)], lambda: None
+            )  # No later answer is sent before the metadata is durable.
+            self._lacks_metadata = False
         if self._core.view is not None or self._core.join(view):
             self._perform()
         else:
-            logger.info("%s starts without data: it votes once a view change has added it", self.participant.me)
-        self.participant.tell_registries()
-        await begin_again_if_free(self.participant, self._data.directory, lambda: self._core.view is not None)
+            logger.info("%s starts without data: it votes once a view change has added it", self.messenger.me)
+        self.messenger.tell_registries()
+        await begin_again_if_free(self.messenger, self._data.directory, lambda: self._core.view is not None)
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
-        if self._lacks_manifest:
-            # Without the manifest, a restart might not find a vote. The manifest is written soon, and senders retry.
+        if self._lacks_metadata:
+            # Without the metadata, a restart might not find a vote. The metadata is written soon, and senders retry.
             return
         for message in messages:
             if type(message) is P2a or type(message) is Ping or type(message) is P1a:
                 self._core.receive(source, message)
             else:
-                logger.warning("%s: %s is not a message for an acceptor", self.participant.me, type(message).__name__)
+                logger.warning("%s: %s is not a message for an acceptor", self.messenger.me, type(message).__name__)
         self._perform()
 
     def _perform(self) -> None:
@@ -168,7 +169,7 @@ class AcceptorRole(ParticipantHandler):
         elif self._commits is not None and (outputs.persist or outputs.send):
             self._commits.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
-            logger.debug("%s: %s", self.participant.me, "; ".join(map(_summary, outputs.persist)))
+            logger.debug("%s: %s", self.messenger.me, "; ".join(map(_summary, outputs.persist)))
 
     def _send(self, sends: list[Send]) -> None:
         self._peer_sender.send(sends, time.monotonic())
@@ -195,7 +196,7 @@ class AcceptorRole(ParticipantHandler):
     @override
     def broken(self, error: BaseException) -> None:
         """End the role. This is also called when the disk has failed; nothing more is acknowledged then."""
-        self.participant.end(error)
+        self.messenger.end(error)
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
@@ -335,16 +336,16 @@ def _summary(record: Record) -> str:
     return str(record)
 
 
-def manifest_of(boot: Boot, view: View) -> Manifest:
+def metadata_of(boot: Boot, view: View) -> EnsembleMetadata:
     """Return what is needed to start the ensemble again from disk. ``view`` must be the view of epoch 0."""
     config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
     identity = boot.name, boot.ensemble, boot.secret
-    return Manifest(*identity, config, boot.generation, view, boot.replaced, python, boot.is_first)
+    return EnsembleMetadata(*identity, config, boot.generation, view, boot.replaced, python, boot.is_first)
 
 
-def _is_current(manifest: Manifest | None, boot: Boot) -> bool:
-    """Return whether there is a manifest with this run's settings. A restart may have added an archive, for example."""
-    return manifest is not None and manifest == manifest_of(boot, manifest.view)
+def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
+    """Return whether there is metadata with this run's settings. A restart may have added an archive, for example."""
+    return metadata is not None and metadata == metadata_of(boot, metadata.view)
 
 
 def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
@@ -354,7 +355,7 @@ def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
         # Each directory gets an incarnation of its own: only one of them will have that incarnation's votes (Rule P3).
         return Journal(directory, process.shared_memory, limits, incarnation=secrets.randbits(63))
 
-    return open_furthest(boot.data_directory(process.scratch), opened)
+    return open_furthest(boot.data_directory(process.temp_dir), opened)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:

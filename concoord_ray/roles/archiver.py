@@ -1,8 +1,8 @@
 """Upload a leader's log and snapshots to the archive.
 
 ``archive.upload_policy`` decides what to write, and this module makes the requests to the object storage. They run in
-threads, and no step of the replica waits for one. A link, a snapshot and a deletion may be under way at once, so that a
-large snapshot does not hold up the log.
+threads, and no step of the replica waits for one. A manifest, a snapshot and a deletion may be under way at once, so
+that a large snapshot does not hold up the log.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.archive.chain import Chain, fenced_name, time_text
-from concoord_ray.archive.manifest import ChainLink, Contact, RunInfo, SnapshotRef, numeric_settings
+from concoord_ray.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, numeric_settings
 from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.disk.files import directory_of, write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.roles.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
-from concoord_ray.roles.messaging import Participant
+from concoord_ray.roles.messaging import Messenger
 from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
 from concoord_ray.serving.service import Service
 from concoord_ray.serving.snapshot_transfer import Snapshot
@@ -43,7 +43,7 @@ _REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
 
 
 def run_info(boot: Boot) -> RunInfo:
-    """Return the description of this run that each of its links carries as ``owner``."""
+    """Return the description of this run that each of its manifests carries as ``owner``."""
     identity = boot.run_id, boot.ensemble, boot.generation, boot.data_name or boot.ensemble
     secret_id = blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest()
     config = boot.config
@@ -66,13 +66,13 @@ def _delete_released_data(boot: Boot) -> None:
 class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
-    def __init__(self, participant: Participant, service: Service, process: ProcessInfo) -> None:
-        boot = participant.boot
+    def __init__(self, messenger: Messenger, service: Service, process: ProcessInfo) -> None:
+        boot = messenger.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
         self.writer = ChainWriter(run_info(boot), boot.config)
         self._chain = Chain(boot.config.archive, boot.name)
-        self._participant = participant
+        self._messenger = messenger
         self._service = service
         #: By activity, such as ``_LOG``: the task that is under way, and the error if the last request has failed.
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -81,9 +81,9 @@ class Archiver:
         #: For a fenced run: where it has saved its last state, and where it does so if the bucket refuses. Without
         #: ``storage=`` that is the folder of Ray's session, because the members' own folder is deleted with them.
         self._saved_to = ""
-        self._host, self._refuge = process.host, Path(boot.config.storage or Path(process.scratch).parent)
-        #: The newest ``ArchiveReport.last_link`` of any leader.
-        self._reported_link = b""
+        self._host, self._refuge = process.host, Path(boot.config.storage or Path(process.temp_dir).parent)
+        #: The newest ``ArchiveReport.last_manifest`` of any leader.
+        self._reported_manifest = b""
         #: When the archive was last known to lack nothing.
         self._complete_at_s = time.monotonic()
         service.replica.truncation.archive_slot = 0
@@ -96,19 +96,19 @@ class Archiver:
         writer.has_stopped |= replica.is_ending and not writer.is_over
         if not (replica.is_leader or writer.is_over):
             writer.follow(replica.truncation.applied_slot)
-            others = (each for each in self._participant.directory.members if each.member == replica.election.leader)
+            others = (each for each in self._messenger.directory.members if each.member == replica.election.leader)
             if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
                 self._complete_at_s = now_s - (leader.archive.lag_s if leader.archive else 0)
                 writer.may_have_stopped &= not (leader.archive and leader.archive.is_working)
-                self._reported_link = (leader.archive and leader.archive.last_link) or self._reported_link
+                self._reported_manifest = (leader.archive and leader.archive.last_manifest) or self._reported_manifest
             self.report = None
         else:
             if _LOG not in self._tasks and writer.may_look(now_s):
                 self._begin(_LOG, self._look())
-            elif _LOG not in self._tasks and writer.is_link_due(replica, now_s):
-                members = contacts((*self._participant.directory.members, self._participant.own_report()))
+            elif _LOG not in self._tasks and writer.is_manifest_due(replica, now_s):
+                members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
                 clocks = time.time_ns(), self._service.now_ns(time.monotonic())
-                self._begin(_LOG, self._append(writer.last, *writer.next_link(replica, members, now_s, *clocks)))
+                self._begin(_LOG, self._append(writer.last, *writer.next_manifest(replica, members, now_s, *clocks)))
             writer.begin_snapshot(replica, now_s)
             if _CHECK not in self._tasks and writer.last and not replica.is_ending and writer.is_check_due(now_s):
                 self._begin(_CHECK, self._check(writer.last))
@@ -136,7 +136,7 @@ class Archiver:
         found = tuple((each, Address(host, port)) for each, host, port in listed if each.role is Role.REGISTRY)
         for member in list(members) if found else ():
             if member.role in (Role.CLIENT, Role.GATEWAY):
-                self._participant.send(member, Moved(found))
+                self._messenger.send(member, Moved(found))
 
     def measure(self, meter: Meter) -> None:
         """Set the archive's gauges. They are 0 on followers."""
@@ -150,7 +150,7 @@ class Archiver:
             task.cancel()
 
     def _begin(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
-        task = self._tasks[activity] = self._participant.fail_stop.watch(asyncio.get_running_loop().create_task(work))
+        task = self._tasks[activity] = self._messenger.fail_stop.watch(asyncio.get_running_loop().create_task(work))
         task.add_done_callback(lambda _: self._tasks.get(activity) is task and self._tasks.pop(activity))
 
     async def _request(self, activity: str, *call: Any) -> Any:
@@ -171,30 +171,30 @@ class Archiver:
         return result
 
     async def _look(self) -> None:
-        known = msgspec.msgpack.decode(self._reported_link, type=ChainLink) if self._reported_link else None
+        known = msgspec.msgpack.decode(self._reported_manifest, type=Manifest) if self._reported_manifest else None
         self._ended(await self._request(_LOG, self._chain.end, known), None)
 
-    async def _append(self, previous: ChainLink | None, link: ChainLink, segment: Segment | None) -> None:
-        self._ended(await self._request(_LOG, self._chain.append, link, previous, segment), link)
+    async def _append(self, previous: Manifest | None, manifest: Manifest, segment: Segment | None) -> None:
+        self._ended(await self._request(_LOG, self._chain.append, manifest, previous, segment), manifest)
 
-    def _ended(self, result: Any, written: ChainLink | None) -> None:
+    def _ended(self, result: Any, written: Manifest | None) -> None:
         """Handle the ``result`` of reading or appending to the chain: a ``ChainEnd``, or an exception.
 
-        ``written`` is the link that the request tried to append, or None if the request only read.
+        ``written`` is the manifest that the request tried to append, or None if the request only read.
         """
         writer, now_s = self.writer, time.monotonic()
         if isinstance(result, Exception):
             writer.failed(now_s)
             return
-        before, self._reported_link = writer.last, msgspec.msgpack.encode(replace(result.link, members=()))
-        writer.found(result.link, is_whole=result.is_whole, was_writing=written is not None)
+        before, self._reported_manifest = writer.last, msgspec.msgpack.encode(replace(result.manifest, members=()))
+        writer.found(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
         if not self._service.state.trials.failure:  # There is no release without a snapshot.
             self._service.progress_at_s = writer.progress_at_s
         if written is not None and writer.may_end(self._service.replica, now_s):
             self._service.end(now_s)
         if writer.is_over:
             self._service.end(now_s)
-            self.redirect(self._participant.peers.members())
+            self.redirect(self._messenger.peers.members())
             if not writer.is_released:
                 self._log(self._fenced())
         elif not result.is_whole:
@@ -207,18 +207,18 @@ class Archiver:
     def _tell(self, now_s: float) -> None:
         if self._service.replica.is_leader or self.writer.is_over:
             self._update_report(now_s)
-            self._participant.tell_registries()
+            self._messenger.tell_registries()
 
-    async def _check(self, link: ChainLink) -> None:
-        result = await self._request(_CHECK, self._chain.missing, link)
+    async def _check(self, manifest: Manifest) -> None:
+        result = await self._request(_CHECK, self._chain.missing, manifest)
         was_whole, now_s = self.writer.is_whole, time.monotonic()
-        self.writer.checked(link, None if isinstance(result, Exception) else result.values(), now_s)
+        self.writer.checked(manifest, None if isinstance(result, Exception) else result.values(), now_s)
         if was_whole and not (self.writer.is_whole or self.writer.is_over):
             self._log(f"{self._chain.bucket.url_of(next(iter(result)))} has been deleted; {_REPAIR}")
         self._tell(now_s)
 
     async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
-        ensemble = self._participant.boot.ensemble
+        ensemble = self._messenger.boot.ensemble
         result = await self._request(_SNAPSHOT, self._chain.upload, named, snapshot.data, ensemble)
         self.writer.uploaded(time.monotonic(), has_failed=isinstance(result, Exception))
 
@@ -231,7 +231,7 @@ class Archiver:
 
     async def _save(self, snapshot: Snapshot) -> None:
         """Save the last state of a fenced run (Rule A10). This never gives up: the members have the only copy."""
-        boot, data = self._participant.boot, snapshot.data
+        boot, data = self._messenger.boot, snapshot.data
         named = SnapshotRef(0, snapshot.slot, boot.run_id, len(data), time.time_ns())
         path = self._refuge / f"fenced-{boot.name}-{fenced_name(named)}"
 
@@ -249,7 +249,7 @@ class Archiver:
         self._tell(time.monotonic())
 
     def _prune(self, now_s: float) -> None:
-        retention_s = self._participant.boot.config.archive_retention_s
+        retention_s = self._messenger.boot.config.archive_retention_s
         self._prune_at_s = now_s + min(_PRUNE_INTERVAL_S, retention_s / 4)
         self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
 
@@ -273,7 +273,7 @@ class Archiver:
             fenced=self._fenced(),
             is_saved=bool(self._saved_to),
             checked_slot=writer.checked_slot,
-            last_link=self._reported_link,
+            last_manifest=self._reported_manifest,
         )
 
     def _fenced(self) -> str:
@@ -289,4 +289,4 @@ class Archiver:
         return f"{text} Its state is in {self._saved_to}: give that as source= to concoord.restore() or recover()."
 
     def _log(self, text: str) -> None:
-        log_event(EventKind.ARCHIVE, self._participant.boot.name, text)
+        log_event(EventKind.ARCHIVE, self._messenger.boot.name, text)

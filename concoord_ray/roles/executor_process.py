@@ -138,7 +138,7 @@ class ExecutorProcess:
             return b""
 
     def cause_of_death(self) -> str:
-        """Return a text for ``Verdict.cause`` that says how the process died, from its crash report if there is one."""
+        """Return a ``FaultRecord.cause`` that says how the process died, from its crash report if there is one."""
         found = _CRASH.search(os.pread(self._file, 4096, SIZE_BYTES).decode(errors="replace"))
         if found is None:
             return "ended its process (it exited, was killed, or ran out of memory)"

@@ -20,7 +20,7 @@ import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
-from concoord_ray.paxos.messages import Member, Role, View, position_of
+from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad
 
@@ -55,16 +55,16 @@ class Boot(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"<boot of {self.role} {self.index} in {self.name!r} ({self.ensemble})>"  # Without the secret.
 
-    def data_directory(self, scratch: str = "") -> Path:
-        """Return the directory for this member's data: in ``storage``, or else in its node's ``scratch`` directory."""
+    def data_directory(self, temp_dir: str = "") -> Path:
+        """Return the directory for this member's data: in ``storage``, or else in its node's ``temp_dir`` directory."""
         from concoord_ray.disk.files import directory_of  # noqa: PLC0415  # Clients need no disk.
 
         if self.config.storage:
             folder = directory_of(self.config.storage, self.name, self.data_name or self.ensemble)
             return folder / f"{self.role}-{self.index}"
-        if not scratch:
-            raise ValueError(f"{self!r} has no directory for its data: give storage=, or ProcessInfo.scratch.")
-        return Path(scratch, f"{self.name}-{self.run_id}", f"{self.role}-{self.index}")
+        if not temp_dir:
+            raise ValueError(f"{self!r} has no directory for its data: give storage=, or ProcessInfo.temp_dir.")
+        return Path(temp_dir, f"{self.name}-{self.run_id}", f"{self.role}-{self.index}")
 
 
 class ProcessInfo(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class ProcessInfo(msgspec.Struct, frozen=True):
     #: Whether Ray has started this actor before.
     is_restarted: bool = False
     #: The node's directory for the data of members without ``storage=`` (``disk.temp_storage``).
-    scratch: str = ""
+    temp_dir: str = ""
     #: The node's directory in memory, for the tails of journals (``disk.journal``); empty if there is none.
     shared_memory: str = ""
 
@@ -132,8 +132,9 @@ class ArchiveReport(msgspec.Struct, frozen=True, array_like=True):
     is_saved: bool = False
     #: All that a restore needs was there, at a moment after the archive had got every slot below this one.
     checked_slot: int = -1
-    #: The last ``ChainLink``, encoded, without its members. The next leader goes on from it if all links are deleted.
-    last_link: bytes = b""
+    #: The last ``Manifest``, encoded, without its members. The next leader goes on from it if all manifests are
+    #: deleted.
+    last_manifest: bytes = b""
 
     @property
     def is_late(self) -> bool:
@@ -171,7 +172,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     load: ExecutorLoad | None = None
     #: Replicas: the effects of every slot below this one are on disk.
     durable_slot: int = 0
-    #: Replicas: the fault in user code at which their executor waits for a verdict or a snapshot; else empty.
+    #: Replicas: the fault in user code at which their executor waits for a fault record or a snapshot; else empty.
     stopped: str = ""
     #: Replicas: the quarantined objects. Reports to the registries leave this field empty.
     quarantined: tuple[Quarantine, ...] = ()
@@ -258,7 +259,7 @@ class _PushPeriod:
 class DirectoryCache:
     """Merges the directories that the registries push to this process.
 
-    The attribute ``member_directory`` has the latest report for each role and index.
+    The attribute ``directory`` has the latest report for each role and index.
 
     **A member is forgotten** if no registry has listed it for ``forget_after_s``, and at least one registry kept
     pushing during all that time, with no gap above ``silent_after_s``. By then every running member that can reach that
@@ -266,7 +267,7 @@ class DirectoryCache:
     or a lost connection. So no member is forgotten while all registries are away.
 
     **Never forgotten** are members that are connected to us; members that the newest view names (acceptors by
-    incarnation, replicas by index); and the newest registry of each position, through which a forked client process
+    incarnation, replicas by index); and the newest registry of each ordinal, through which a forked client process
     finds the other members. A member that was forgotten wrongly returns as soon as a registry names it.
     """
 
@@ -279,7 +280,7 @@ class DirectoryCache:
         self._known_at_s: dict[Member, float] = {}
 
     def told(self, registry: Member, told: Directory, now_s: float, is_connected: Callable[[Member], bool]) -> None:
-        """Merge the directory ``told``, which ``registry`` has pushed, into ``member_directory``.
+        """Merge the directory ``told``, which ``registry`` has pushed, into ``directory``.
 
         ``is_connected`` says whether a member is connected to this process.
         """
@@ -315,6 +316,6 @@ class DirectoryCache:
 
 def _is_needed(member: Member, directory: Directory) -> bool:
     if member.role is Role.REGISTRY:
-        return member.index == max(i for i in directory.registries() if position_of(i) == position_of(member.index))
+        return member.index == max(i for i in directory.registries() if ordinal_of(i) == ordinal_of(member.index))
     view = directory.newest_view()
     return view is not None and view.has(member)

@@ -71,7 +71,7 @@ class MemoryGrowth:
         self._harmless_bytes = max(_HARMLESS_BYTES, _SNAPSHOT_FACTOR * first.used_bytes if is_pickling else 0)
 
     def add(self, use: MemoryUse) -> str:
-        """Add a measurement. Returns the cause for a verdict if the code has taken too much, and otherwise ""."""
+        """Add a measurement. Returns the cause for a fault record if the code has taken too much, and otherwise ""."""
         taken_bytes = use.used_bytes - self._first.used_bytes
         self._most_left_bytes = max(self._most_left_bytes, use.left_bytes)
         if taken_bytes < self._harmless_bytes or self._most_left_bytes < _SCARCE_BYTES:

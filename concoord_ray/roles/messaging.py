@@ -1,6 +1,6 @@
 """Provide what every role needs: connections, the directory, reports to the registries, and ticks.
 
-A role consists of a pure core and a ``Participant``: the participant receives frames and calls the role; the role steps
+A role consists of a pure core and a ``Messenger``: the messenger receives frames and calls the role; the role steps
 its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
 sends. An error in a step ends the role, see ``FailStop``.
 """
@@ -27,7 +27,7 @@ from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import PeerHandler, Peers, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
-from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, position_of
+from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, ordinal_of
 from concoord_ray.protocol.messages import Burst
 from concoord_ray.roles.member_directory import (
     AskDirectory,
@@ -102,7 +102,7 @@ class FailStop:
             self.fail(error)
 
 
-async def begin_again_if_free(participant: Participant, mine: Path, has_begun: Callable[[], bool]) -> None:
+async def begin_again_if_free(messenger: Messenger, mine: Path, has_begun: Callable[[], bool]) -> None:
     """Restart this member if another process unlocks one of the member's data directories.
 
     The wait ends without a restart once ``has_begun()`` says that the member takes part in the ensemble.
@@ -119,13 +119,13 @@ async def begin_again_if_free(participant: Participant, mine: Path, has_begun: C
         free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
         if free and not has_begun():
             exit_broken(
-                participant.me,
+                messenger.me,
                 StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it."),
             )
 
 
-class ParticipantHandler(Protocol):
-    """The callbacks that a role implements for its ``Participant``."""
+class MessageHandler(Protocol):
+    """The callbacks that a role implements for its ``Messenger``."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Handle the messages of one read from a connection."""
@@ -149,7 +149,7 @@ class ParticipantHandler(Protocol):
         """Stop the role: its own code, its disk, or one of its tasks has failed."""
 
 
-class Participant(PeerHandler):
+class Messenger(PeerHandler):
     """The connections, directory and timers of a role."""
 
     def __init__(
@@ -157,12 +157,12 @@ class Participant(PeerHandler):
         boot: Boot,
         process: ProcessInfo | None,
         discovery: Discovery,
-        handler: ParticipantHandler,
+        handler: MessageHandler,
         *,
         tick_interval_s: float | None = None,
         incarnation: int | None = None,
     ) -> None:
-        """Create a participant. Clients pass no ``process``, and then neither listen nor report to the registries.
+        """Create a messenger. Clients pass no ``process``, and then neither listen nor report to the registries.
 
         ``handler.tick`` is called only if ``tick_interval_s`` is given.
 
@@ -205,7 +205,7 @@ class Participant(PeerHandler):
     def listed(self) -> Directory:
         """The last directory that a registry has pushed; empty if there was no push within ``SILENT_AFTER_S``.
 
-        Unlike ``member_directory``, it does not include members that the registry no longer lists.
+        Unlike ``directory``, it does not include members that the registry no longer lists.
         """
         pushed_at_s, directory = self._last_push
         return directory if time.monotonic() - pushed_at_s < SILENT_AFTER_S else Directory(())
@@ -269,8 +269,8 @@ class Participant(PeerHandler):
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
-        known = {position_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
-        connected = set(map(position_of, self._registries))
+        known = {ordinal_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
+        connected = set(map(ordinal_of, self._registries))
         texts = []
         for index in range(self.boot.config.registries):
             where = f"at {known[index]}" if index in known else "whose address Ray does not know"
@@ -383,7 +383,7 @@ class Participant(PeerHandler):
             silent_since_s = began_s - SILENT_AFTER_S
             heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
             own = {self.me.index} if self.me.role is Role.REGISTRY else set()
-            if self.is_leaderless or set(range(self.boot.config.registries)) - set(map(position_of, own | heard)):
+            if self.is_leaderless or set(range(self.boot.config.registries)) - set(map(ordinal_of, own | heard)):
                 await self._look_for_registries(own)
                 if self._process is None:
                     self._ask_replicas()
@@ -413,9 +413,9 @@ class Participant(PeerHandler):
             self._forget_members()
         self._has_run_changed = False
         known = self.peers.targets(Role.REGISTRY).items()
-        newest = {position_of(index): index for index in sorted(found)}
+        newest = {ordinal_of(index): index for index in sorted(found)}
         targets = [
-            Target(each, address) for each, address in known if each.index > newest.get(position_of(each.index), -1)
+            Target(each, address) for each, address in known if each.index > newest.get(ordinal_of(each.index), -1)
         ]
         for index, (address, incarnation) in found.items():
             if index not in own:

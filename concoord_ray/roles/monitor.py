@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import msgspec
 
 from concoord_ray.archive.chain import time_text
-from concoord_ray.paxos.messages import Member, View, position_of
+from concoord_ray.paxos.messages import Member, View, ordinal_of
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.clocks import SKEW_NS, jump_text
 from concoord_ray.protocol.commands import (
@@ -178,7 +178,7 @@ class ReplicaMonitor:
         if replica.is_leader:
             slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}
             for index, slot in sorted((slots | {replica.me.index: service.applied_slot}).items()):
-                meter.gauges[metrics.LAG, str(position_of(index))] = max(0, replica.learner.next_slot - slot)
+                meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
         return meter
 
     def _elected(self, replica: Replica) -> None:

@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messaging import SILENT_AFTER_S, Participant, ParticipantHandler, exit_broken
+from concoord_ray.roles.messaging import SILENT_AFTER_S, MessageHandler, Messenger, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)
@@ -31,11 +31,11 @@ _LATE_AFTER_S = 1.0
 _ASK_INTERVAL_S = 5.0
 
 
-class RegistryRole(ParticipantHandler):
+class RegistryRole(MessageHandler):
     """One registry of one ensemble. It knows only what it was told over connections that are still open."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
-        self.participant = Participant(boot, process, discovery, self)
+        self.messenger = Messenger(boot, process, discovery, self)
         self._discovery = discovery
         self._members: dict[tuple[Role, int], MemberReport] = {}
         self._heard_at_s: dict[tuple[Role, int], float] = {}
@@ -44,18 +44,18 @@ class RegistryRole(ParticipantHandler):
 
     async def start(self) -> None:
         """Start listening, and start the tasks that push the directory and check for a replacement of this registry."""
-        await self.participant.start()
-        self._take(self.participant.own_report())
+        await self.messenger.start()
+        self._take(self.messenger.own_report())
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._keep_pushing()), loop.create_task(self._keep_asking())]
         for task in self._tasks:
-            self.participant.fail_stop.watch(task)
+            self.messenger.fail_stop.watch(task)
 
     async def stop(self) -> None:
         """Leave the ensemble."""
         for task in self._tasks:
             task.cancel()
-        await self.participant.stop()
+        await self.messenger.stop()
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
@@ -67,13 +67,13 @@ class RegistryRole(ParticipantHandler):
     @override
     def connected(self, member: Member) -> None:
         """Send the directory at once."""
-        self.participant.peers.send(member, encode(self._directory()))
+        self.messenger.peers.send(member, encode(self._directory()))
 
     @override
     def disconnected(self, member: Member) -> None:
         key = (member.role, member.index)
         known = self._members.get(key)
-        if known is not None and known.member == member and not self.participant.peers.is_connected(member):
+        if known is not None and known.member == member and not self.messenger.peers.is_connected(member):
             del self._members[key], self._heard_at_s[key]
             self._push_soon()
 
@@ -87,7 +87,7 @@ class RegistryRole(ParticipantHandler):
 
     @override
     def broken(self, error: BaseException) -> None:
-        exit_broken(self.participant.me, error)
+        exit_broken(self.messenger.me, error)
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
@@ -108,17 +108,17 @@ class RegistryRole(ParticipantHandler):
     def _directory(self) -> Directory:
         since_s = time.monotonic() - _LATE_AFTER_S
         late = (self._members[key].member for key, heard_at_s in self._heard_at_s.items() if heard_at_s < since_s)
-        return Directory(tuple(self._members.values()), tuple(each for each in late if each != self.participant.me))
+        return Directory(tuple(self._members.values()), tuple(each for each in late if each != self.messenger.me))
 
     def _push_soon(self) -> None:
         """Push the directory at the end of the event loop's turn, so that a burst of reports causes only one push."""
         if not self._is_pushing:
             self._is_pushing = True
-            asyncio.get_running_loop().call_soon(self.participant.fail_stop.step, self._push)
+            asyncio.get_running_loop().call_soon(self.messenger.fail_stop.step, self._push)
 
     def _push(self) -> None:
         self._is_pushing = False
-        self.participant.peers.broadcast(encode(self._directory()))
+        self.messenger.peers.broadcast(encode(self._directory()))
 
     async def _keep_pushing(self) -> None:
         while True:
@@ -131,12 +131,12 @@ class RegistryRole(ParticipantHandler):
             try:
                 found = await self._discovery.registries()
             except Exception as error:  # Ray raises various errors while its GCS is away.
-                logger.info("%s cannot ask Ray for itself: %s", self.participant.me, error)
+                logger.info("%s cannot ask Ray for itself: %s", self.messenger.me, error)
                 continue
-            _, incarnation = found.get(self.participant.me.index, ("", self.participant.me.incarnation))
-            if incarnation != self.participant.me.incarnation:
+            _, incarnation = found.get(self.messenger.me.index, ("", self.messenger.me.incarnation))
+            if incarnation != self.messenger.me.incarnation:
                 exit_broken(
-                    self.participant.me, RuntimeError("Ray has started another registry in the place of this one.")
+                    self.messenger.me, RuntimeError("Ray has started another registry in the place of this one.")
                 )
 
 

@@ -1,9 +1,9 @@
 """Replay saved state into a snapshot: the one way in which a disk, a backup or an archive is restored.
 
 The slots run in an executor process under a replica's own ``Supervisor``, so the rules R20 to R24 hold as they did when
-the slots first ran. There is no leader to judge a fault that the log has no verdict for, such as a missing library. So
-the replay adds that verdict itself, after the last slot: the object is quarantined, and its skipped calls are stored
-until it is resumed or upgraded (Rule R22).
+the slots first ran. There is no leader to judge a fault that the log has no fault record for, such as a missing
+library. So the replay adds that fault record itself, after the last slot: the object is quarantined, and its skipped
+calls are stored until it is resumed or upgraded (Rule R22).
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     FaultKind,
+    FaultRecord,
     Reading,
-    Verdict,
     decode_outline,
     has_raised,
 )
@@ -57,7 +57,7 @@ async def replay(boot: Boot, saved: SavedState, replayed: Callable[[int], None] 
 
 
 class _Replay:
-    """Drives one ``Supervisor`` through saved state. It passes on slots as a replica does, and adds verdicts."""
+    """Drives one ``Supervisor`` through saved state. It passes on slots as a replica does, and adds fault records."""
 
     def __init__(self, boot: Boot, saved: SavedState) -> None:
         self.result: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
@@ -65,7 +65,7 @@ class _Replay:
         self.supervisor = Supervisor(boot, self._executed, self.fail_stop)
         self.applied_slot = -1
         self._saved = saved
-        #: The slot after the end of the log, counting the slots that this replay has added for its verdicts.
+        #: The slot after the end of the log, counting the slots that this replay has added for its fault records.
         self._next_slot = saved.next_slot
         self._is_saving = False
 
@@ -86,8 +86,8 @@ class _Replay:
             self._is_saving = True
             supervisor.take_snapshot(self._taken)
 
-    def _with_kept_calls(self, fault: Verdict) -> Verdict:
-        """Return the verdict for ``fault``. The calls that it skips are kept, as any saved call may have been answered.
+    def _with_kept_calls(self, fault: FaultRecord) -> FaultRecord:
+        """Complete ``fault`` so that it keeps the calls that it skips, as any saved call may have been answered.
 
         ``fault`` is returned unchanged if it is after the saved log, or in a constructor that raised on the leader too.
         """
@@ -99,9 +99,9 @@ class _Replay:
             return fault
         return replace(fault, answered_below=saved.next_slot, keeps_calls=True)
 
-    def _add(self, *verdicts: Verdict) -> None:
+    def _add(self, *fault_records: FaultRecord) -> None:
         self._next_slot += 1
-        self.supervisor.execute([Decided(self._next_slot - 1, value_with(verdicts))], [])
+        self.supervisor.execute([Decided(self._next_slot - 1, value_with(fault_records))], [])
 
     def _executed(self, applied: Applied | None, _: list[Reply | Reading]) -> None:
         if applied is not None:

@@ -27,7 +27,7 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.manifest import Successor
 from concoord_ray.disk.files import SnapshotFiles, open_furthest
-from concoord_ray.disk.temp_storage import ScratchSnapshots
+from concoord_ray.disk.temp_storage import TempSnapshots
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageFailed
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.peers import Peers
@@ -35,7 +35,7 @@ from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import NOOP, Reading, Verdict
+from concoord_ray.protocol.commands import NOOP, FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
@@ -45,8 +45,8 @@ from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Memb
 from concoord_ray.roles.memory_monitor import MemoryUse
 from concoord_ray.roles.messaging import (
     FailStop,
-    Participant,
-    ParticipantHandler,
+    MessageHandler,
+    Messenger,
     PeerSender,
     begin_again_if_free,
 )
@@ -74,16 +74,16 @@ _FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
 
-class ReplicaRole(ParticipantHandler):
+class ReplicaRole(MessageHandler):
     """One replica of one ensemble."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
-        self.participant = Participant(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
+        self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
         self._config, self._process = boot.config, process
         self._discovery = discovery
         self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)
-        self._peer_sender = PeerSender(self.participant.peers, boot.config.retransmit_interval_s)
-        self._replies = Replies(self.participant.peers, boot.config.max_queued_commands, self._crowded, self._has_room)
+        self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
+        self._replies = Replies(self.messenger.peers, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._service: Service | None = None
         self._supervisor: Supervisor | None = None
         self._archiver: Archiver | None = None
@@ -100,10 +100,11 @@ class ReplicaRole(ParticipantHandler):
         self._is_ending = False
         #: Whether the snapshot in progress is only a trial, which checks that the state can be pickled.
         self._is_trial = False
-        #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a verdict.
+        #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a fault
+        #: record.
         self._snapshot_not_before_s = 0.0
-        #: All verdicts that were executed are below this slot.
-        self._verdict_slot = 0
+        #: All fault records that were executed are below this slot.
+        self._fault_record_slot = 0
         self._was_leader = False
         #: Whether the directory lists another process with this replica's index. Peers then do not connect to this
         #: process, so it stays passive.
@@ -120,7 +121,7 @@ class ReplicaRole(ParticipantHandler):
         self._has_view = False
         #: Pending calls of ``snapshot``: the slot that the snapshot must have reached, and the future for the result.
         self._snapshot_requests: list[tuple[int, asyncio.Future[ChunkedBytes]]] = []
-        self._snapshot_store = SnapshotStore(boot, process, self.participant.fail_stop)
+        self._snapshot_store = SnapshotStore(boot, process, self.messenger.fail_stop)
 
     async def start(self) -> None:
         """Start the executor and start listening. The replica joins consensus once the first view is known.
@@ -128,14 +129,14 @@ class ReplicaRole(ParticipantHandler):
         If the start fails, the data directory is unlocked, so that another attempt can use it.
         """
         try:
-            self._supervisor = Supervisor(self.participant.boot, self._executed, self.participant.fail_stop)
-            await self.participant.start()
+            self._supervisor = Supervisor(self.messenger.boot, self._executed, self.messenger.fail_stop)
+            await self.messenger.start()
         except BaseException:  # Otherwise the next attempt, in this process too, would find its data in use.
             if self._supervisor is not None:
                 self._supervisor.close()
             await self._snapshot_store.close()
             raise
-        self._starting = self.participant.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
+        self._starting = self.messenger.fail_stop.watch(asyncio.get_running_loop().create_task(self._begin()))
 
     async def stop(self) -> None:
         """Leave the ensemble, and close the data."""
@@ -145,14 +146,14 @@ class ReplicaRole(ParticipantHandler):
         if self._archiver is not None:
             self._archiver.close()
         await self._snapshot_store.close()
-        await self.participant.stop()
+        await self.messenger.stop()
 
     async def snapshot(self, applied_slot: int) -> bytes:
         """Return a snapshot that has the effects of every slot below ``applied_slot``; wait until there is one."""
         asked: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
         self._snapshot_requests.append((applied_slot, asked))
-        self.participant.fail_stop.step(self._wake)
-        self.participant.fail_stop.step(self._take_snapshot)
+        self.messenger.fail_stop.step(self._wake)
+        self.messenger.fail_stop.step(self._take_snapshot)
         return await asyncio.to_thread(bytes, await asked)
 
     async def seed(self, snapshot: bytes) -> None:
@@ -164,8 +165,8 @@ class ReplicaRole(ParticipantHandler):
         """
         if self._has_view:
             raise ConfigurationError(
-                f"{self.participant.me} of the ensemble {self.participant.boot.name!r} has already started, without "
-                f"the recovered state. Call concoord.recover({self.participant.boot.name!r}) again."
+                f"{self.messenger.me} of the ensemble {self.messenger.boot.name!r} has already started, without "
+                f"the recovered state. Call concoord.recover({self.messenger.boot.name!r}) again."
             )
         assert self._supervisor is not None
         self._seed, self._loaded = snapshot, None
@@ -174,20 +175,20 @@ class ReplicaRole(ParticipantHandler):
         await self._snapshot_store.begin_with(snapshot)
         await self._has_loaded.wait()
 
-    async def expect_seed(self, after_link: int) -> None:
-        """Have clients wait, because this run is getting its state, and is to claim the archive after this link.
+    async def expect_seed(self, after_manifest: int) -> None:
+        """Have clients wait, because this run is getting its state, and is to claim the archive after this manifest.
 
         Call this again and again while that makes progress. It has no effect once any run has claimed the archive,
         because leases may run out from then on.
         """
         began_s = time.monotonic()
         with contextlib.suppress(ArchiveUnavailable):  # Then the claim cannot be written either.
-            if not await asyncio.to_thread(self._bucket.exists, key_of(after_link + 1)):
+            if not await asyncio.to_thread(self._bucket.exists, key_of(after_manifest + 1)):
                 self._progress_at_s = max(began_s, self._progress_at_s or 0.0)
 
     @cached_property
     def _bucket(self) -> Bucket:
-        return Chain(self._config.archive, self.participant.boot.name).bucket
+        return Chain(self._config.archive, self.messenger.boot.name).bucket
 
     def stop_serving(self) -> int:
         """Stop serving clients for good, and return the slot below which this replica may have answered calls.
@@ -198,7 +199,7 @@ class ReplicaRole(ParticipantHandler):
         if service is None:
             return 0
         service.log_replies(time.monotonic())
-        self.participant.fail_stop.step(self._perform)
+        self.messenger.fail_stop.step(self._perform)
         is_logging = service.replica.is_leader and service.unchecked
         return service.replica.leader.next_slot if is_logging else service.applied_slot
 
@@ -208,31 +209,31 @@ class ReplicaRole(ParticipantHandler):
         if service is None or self._supervisor is None:
             return
         until_s = time.monotonic() + _CATCH_UP_S
-        while (service.applied_slot < slot or service.state.verdicts.fault) and time.monotonic() < until_s:  # noqa: ASYNC110
+        while (service.applied_slot < slot or service.state.fault_records.fault) and time.monotonic() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         store.schedule.want(slot := service.applied_slot)
-        self.participant.fail_stop.step(self._wake)
+        self.messenger.fail_stop.step(self._wake)
         while not store.has(slot):
-            is_stuck = service.state.is_wrong or service.state.verdicts.fault
-            if store.fault or service.state.trials.failure or is_stuck or self.participant.fault:
+            is_stuck = service.state.is_wrong or service.state.fault_records.fault
+            if store.fault or service.state.trials.failure or is_stuck or self.messenger.fault:
                 return
             await asyncio.sleep(TICK_INTERVAL_S)
 
     def hand_over(self, index: int) -> bool:
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
-        self.participant.fail_stop.step(self._wake)
+        self.messenger.fail_stop.step(self._wake)
         if self._service is not None:
             self._service.log_replies(time.monotonic())
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
-        self.participant.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
+        self.messenger.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
 
     def end_run(self, successor: Successor | None = None) -> None:
         """If this replica leads, now or later, have it stop serving for good and release the archive (Rule A4)."""
         if self._archiver is not None:
             self._archiver.writer.is_asked_to_end, self._archiver.writer.hands_over_to = True, successor
-            self.participant.fail_stop.step(self._wake)
+            self.messenger.fail_stop.step(self._wake)
 
     def archive_snapshot(self, slot: int) -> None:
         """Ask for a snapshot that covers every slot below ``slot`` to be uploaded, if this replica leads."""
@@ -245,11 +246,11 @@ class ReplicaRole(ParticipantHandler):
         self._has_view = True
         saved = await asyncio.to_thread(self._snapshot_store.newest, self._seed)
         now_s = time.monotonic()
-        rng = random.Random(self.participant.me.incarnation)
-        replica = Replica(self.participant.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self._service = Service(replica, config, now_s, os.urandom, self.participant.boot.generation)
+        rng = random.Random(self.messenger.me.incarnation)
+        replica = Replica(self.messenger.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
+        self._service = Service(replica, config, now_s, os.urandom, self.messenger.boot.generation)
         if config.archive:
-            self._archiver = Archiver(self.participant, self._service, self._process)
+            self._archiver = Archiver(self.messenger, self._service, self._process)
         start = saved if saved is not None else self._seed
         if start is not None:
             self._service.state.go_on_from(start, now_s)
@@ -259,11 +260,11 @@ class ReplicaRole(ParticipantHandler):
         self._seed = self._loaded = None
         self._has_loaded.set()
         self._aim(replica.view)
-        for member in self.participant.peers.members():
+        for member in self.messenger.peers.members():
             self._service.connected(member, now_s)
         self._perform()
         service = self._service
-        await begin_again_if_free(self.participant, self._snapshot_store.directory, lambda: service.applied_slot > 0)
+        await begin_again_if_free(self.messenger, self._snapshot_store.directory, lambda: service.applied_slot > 0)
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
@@ -280,7 +281,7 @@ class ReplicaRole(ParticipantHandler):
                 if not self._is_ending:
                     service.receive_client(source, message, now_s)
             else:
-                logger.warning("%s: %s is not a message for a replica", self.participant.me, type(message).__name__)
+                logger.warning("%s: %s is not a message for a replica", self.messenger.me, type(message).__name__)
         if service.flushes_at_once():
             service.flush(time.monotonic(), time.time_ns())
         self._perform()
@@ -288,7 +289,7 @@ class ReplicaRole(ParticipantHandler):
     def _ask_for_patience(self, client: Member, messages: list[WireMessage]) -> None:
         for message in messages:
             if type(message) is KeepAlive and self._progress_at_s is not None:
-                self.participant.send(client, HandingOver.answering(message, time.monotonic() - self._progress_at_s))
+                self.messenger.send(client, HandingOver.answering(message, time.monotonic() - self._progress_at_s))
 
     @override
     def connected(self, member: Member) -> None:
@@ -307,11 +308,11 @@ class ReplicaRole(ParticipantHandler):
         If this process has just been paused, the next tick does the check, after the pending messages are received.
         """
         self._peer_sender.disconnected(member)
-        if self._service is not None and not self.participant.peers.is_connected(member):
+        if self._service is not None and not self.messenger.peers.is_connected(member):
             now_s = time.monotonic()
             self._replies.disconnected(member)
             self._service.disconnected(member, now_s)
-            if not self._is_displaced and not self.participant.was_away(now_s):
+            if not self._is_displaced and not self.messenger.was_away(now_s):
                 self._service.tick(now_s)
             self._perform()
 
@@ -336,12 +337,12 @@ class ReplicaRole(ParticipantHandler):
         supervisor.tick(now_s)
         self._monitor.sampled(supervisor.slow_log)
         if not self._is_displaced:
-            service.state.verdicts.stopped_at(supervisor.fault, now_s)
+            service.state.fault_records.stopped_at(supervisor.fault, now_s)
             service.stall.slot = supervisor.stuck_slot
             service.held_up(supervisor.slow_log.in_the_way, now_s)
             service.tick(now_s)
             # Both clocks are read at one moment, or a slow tick would look like a jump of the wall clock.
-            service.propose_verdicts(time.monotonic(), time.time_ns())
+            service.propose_fault_records(time.monotonic(), time.time_ns())
             service.flush(time.monotonic(), time.time_ns())
             self._monitor.check_clock(service, time.monotonic(), time.time_ns())
             self._perform()
@@ -358,7 +359,7 @@ class ReplicaRole(ParticipantHandler):
         self._is_resting = may_rest and not self._is_displaced
         if self._is_resting:
             rest_s = min(service.rest_s(now_s) + 2 * _LEAST_WAIT_S, _LONGEST_REST_S)  # Timers may be a little early.
-            self.participant.tick_in(max(rest_s, TICK_INTERVAL_S))
+            self.messenger.tick_in(max(rest_s, TICK_INTERVAL_S))
 
     def _wake(self) -> None:
         """Tick at the usual interval again, if this replica is resting."""
@@ -366,12 +367,12 @@ class ReplicaRole(ParticipantHandler):
             now_s = time.monotonic()
             self._is_resting, self._awake_until_s = False, now_s + _AWAKE_S
             self._supervisor.tick(now_s)  # Or the next tick would count the rest as time of the method that runs then.
-            self.participant.tick_in(TICK_INTERVAL_S / 2)
+            self.messenger.tick_in(TICK_INTERVAL_S / 2)
 
     @override
     def broken(self, error: BaseException) -> None:
         """End the role. This is also called when the executor or the disk has failed. The other replicas go on."""
-        self.participant.end(error)
+        self.messenger.end(error)
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
@@ -388,7 +389,7 @@ class ReplicaRole(ParticipantHandler):
             stuck_slot=None if self._supervisor is None or self._supervisor.is_starting else service.stall.slot,
             load=None if self._supervisor is None else self._supervisor.slow_log.load(),
             durable_slot=service.replica.truncation.durable_slot,
-            stopped=str(service.state.verdicts.fault or ""),
+            stopped=str(service.state.fault_records.fault or ""),
             quarantined=service.quarantined,
             unsaved=service.state.trials.failure,
             tried_slot=service.state.trials.seen_slot,
@@ -410,14 +411,14 @@ class ReplicaRole(ParticipantHandler):
         Ray, still votes, or is paused with open connections. Connecting to both processes shows which of them takes
         part in consensus.
         """
-        participant = self.participant
+        messenger = self.messenger
         acceptors, replicas = (
-            participant.directory.members_of(Role.ACCEPTOR),
-            participant.directory.members_of(Role.REPLICA),
+            messenger.directory.members_of(Role.ACCEPTOR),
+            messenger.directory.members_of(Role.REPLICA),
         )
-        listed = replicas.pop(participant.me.index, participant.me)
-        participant.aim(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
-        participant.aim(Role.REPLICA, replicas.values())
+        listed = replicas.pop(messenger.me.index, messenger.me)
+        messenger.aim(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
+        messenger.aim(Role.REPLICA, replicas.values())
         if self._service is not None:
             self._service.replica.set_members(tuple(acceptors.values()), tuple(replicas.values()))
             self._displace(self._service, listed)
@@ -429,9 +430,9 @@ class ReplicaRole(ParticipantHandler):
         It must not become leader again, because without ticks it could not step down. Nor can it become leader, because
         only ticks start and advance an election.
         """
-        was_displaced, self._is_displaced = self._is_displaced, listed != self.participant.me
+        was_displaced, self._is_displaced = self._is_displaced, listed != self.messenger.me
         if self._is_displaced and not was_displaced:
-            logger.warning("%s stands aside: %s has replaced it", self.participant.me, listed)
+            logger.warning("%s stands aside: %s has replaced it", self.messenger.me, listed)
             now_s = time.monotonic()
             service.replica.abdicate(now_s)
             service.tick(now_s)  # This tells the clients.
@@ -466,14 +467,15 @@ class ReplicaRole(ParticipantHandler):
             self._coalescer.flush()
         if not self._flush_is_due and service.wants_flush():
             self._flush_is_due = True
-            asyncio.get_running_loop().call_soon(self._coalescer.run, self.participant.fail_stop.step, self._flush)
+            asyncio.get_running_loop().call_soon(self._coalescer.run, self.messenger.fail_stop.step, self._flush)
         if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
             self._announce_changes(replica)
 
     def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:
         """Return the decisions that may be executed now, and queue the rest in ``_held``.
 
-        A new leader executes nothing until it has learned all slots of earlier leaders, which may contain verdicts.
+        A new leader executes nothing until it has learned all slots of earlier leaders, which may contain fault
+        records.
         """
         self._held += decisions
         if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:
@@ -491,12 +493,12 @@ class ReplicaRole(ParticipantHandler):
         """Tell the registries of a new view, and of the beginning or end of a leadership."""
         if replica.view is not self._view:
             self._view = replica.view
-            logger.info("%s is in %s", self.participant.me, self._view)
+            logger.info("%s is in %s", self.messenger.me, self._view)
             self._aim(self._view)
         if replica.is_leader != self._was_leader:
             self._was_leader = replica.is_leader
-            logger.info("%s %s", self.participant.me, "leads" if self._was_leader else "follows")
-        self.participant.tell_registries()
+            logger.info("%s %s", self.messenger.me, "leads" if self._was_leader else "follows")
+        self.messenger.tell_registries()
         self._watch()
 
     def _watch(self) -> None:
@@ -505,7 +507,7 @@ class ReplicaRole(ParticipantHandler):
 
     def measure(self) -> Meter:
         """Return this member's metrics. The gauges are no longer updated once a disk fault has ended the role."""
-        meter = self._monitor.measure(self._service if self.participant.fault is None else None, self._memory_use())
+        meter = self._monitor.measure(self._service if self.messenger.fault is None else None, self._memory_use())
         if self._archiver is not None:
             self._archiver.measure(meter)
         return meter
@@ -526,7 +528,7 @@ class ReplicaRole(ParticipantHandler):
         if self._is_alarm_next and self._alarm is None:
             in_s = service.next_deadline_in_s(time.monotonic())
             if in_s is not None and in_s < 2 * TICK_INTERVAL_S:
-                step = self.participant.fail_stop.step
+                step = self.messenger.fail_stop.step
                 self._alarm = asyncio.get_running_loop().call_later(max(in_s, _LEAST_WAIT_S), step, self._ring, service)
 
     def _ring(self, service: Service) -> None:
@@ -573,7 +575,7 @@ class ReplicaRole(ParticipantHandler):
             return
         if isinstance(taken, SnapshotFailed):
             self._snapshot_failed(str(taken), ())
-        elif taken.faults and taken.slot >= self._verdict_slot:  # Otherwise the next attempt may succeed at once.
+        elif taken.faults and taken.slot >= self._fault_record_slot:  # Otherwise the next attempt may succeed at once.
             self._snapshot_failed(str(taken.faults[0]), taken.faults)
         waiting, self._snapshot_requests = self._snapshot_requests, []
         for slot, asked in waiting:
@@ -594,13 +596,13 @@ class ReplicaRole(ParticipantHandler):
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
 
-    def _snapshot_failed(self, failure: str, faults: Sequence[Verdict]) -> None:
+    def _snapshot_failed(self, failure: str, faults: Sequence[FaultRecord]) -> None:
         """Handle a failed snapshot, and write a warning unless the last snapshot failed in the same way."""
         service, now_s = self._service, time.monotonic()
         if service is None:
             return
         if failure != service.state.trials.failure:
-            logger.warning("%s: %s", self.participant.me, failure)
+            logger.warning("%s: %s", self.messenger.me, failure)
         self._snapshot_not_before_s = now_s + SNAPSHOT_RETRY_S
         service.state.failed(failure, faults, now_s)
         if faults:
@@ -619,9 +621,9 @@ class ReplicaRole(ParticipantHandler):
             self._wake_for_alarm(service)
             if applied.flushed_slot and self._archiver is not None:
                 self._archiver.writer.flushed_slot = applied.flushed_slot
-            if applied.verdicts:
+            if applied.fault_records:
                 self.archive_snapshot(applied.next_slot)
-                self._snapshot_not_before_s, self._verdict_slot = 0.0, applied.next_slot
+                self._snapshot_not_before_s, self._fault_record_slot = 0.0, applied.next_slot
                 self._snapshot_store.schedule.want(applied.next_slot)
         for reply in reads:
             service.answer(reply)
@@ -642,10 +644,10 @@ class SnapshotStore:
     """
 
     def __init__(self, boot: Boot, process: ProcessInfo, fail_stop: FailStop) -> None:
-        def opened(directory: Path) -> SnapshotFiles | ScratchSnapshots:
-            return (SnapshotFiles if boot.config.storage else ScratchSnapshots)(directory, ensemble=boot.ensemble)
+        def opened(directory: Path) -> SnapshotFiles | TempSnapshots:
+            return (SnapshotFiles if boot.config.storage else TempSnapshots)(directory, ensemble=boot.ensemble)
 
-        self._files = open_furthest(boot.data_directory(process.scratch), opened)
+        self._files = open_furthest(boot.data_directory(process.temp_dir), opened)
         self._check_interval_s = boot.config.disk_retry_s
         self._checked_at_s = self._ticked_at_s = self._was_sound_at_s = time.monotonic()
         self.schedule = SnapshotSchedule(boot.config)
@@ -665,8 +667,8 @@ class SnapshotStore:
     @property
     def fault(self) -> str:
         """Why the state is not on disk, after an error that does not end the replica. Otherwise empty."""
-        if isinstance(self._files, ScratchSnapshots):
-            return self._files.scratch.fault
+        if isinstance(self._files, TempSnapshots):
+            return self._files.temp_dir.fault
         return "" if self._log is None else self._log.fault
 
     def durable_slot(self, replica: Replica) -> int:
@@ -675,7 +677,7 @@ class SnapshotStore:
         Without ``storage=``, the log is kept during a fault of the disk, so that a brief fault loses nothing even if
         all members die. If the fault lasts, or the log gets long, the state in memory has to do: calls must go on.
         """
-        if isinstance(self._files, ScratchSnapshots) and self.fault:
+        if isinstance(self._files, TempSnapshots) and self.fault:
             has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
             progress = replica.truncation.own_progress(replica.view.epoch)
             if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.is_wrong:
@@ -712,16 +714,16 @@ class SnapshotStore:
         self._ticked_at_s = now_s
         if self._log is not None and self._log.is_due(now_s):
             self._begin(self._log.write(now_s))
-        if isinstance(self._files, ScratchSnapshots):
+        if isinstance(self._files, TempSnapshots):
             if self._tasks:
-                self._files.scratch.notice_stall()
+                self._files.temp_dir.notice_stall()
             elif now_s - self._checked_at_s >= self._check_interval_s:
                 self._checked_at_s = now_s
                 self._begin(self._check(self._files))
-            if not self._files.scratch.fault:
+            if not self._files.temp_dir.fault:
                 self._was_sound_at_s = now_s
 
-    async def _check(self, files: ScratchSnapshots) -> None:
+    async def _check(self, files: TempSnapshots) -> None:
         async with self._disk_lock:
             self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
 
@@ -790,7 +792,7 @@ class SnapshotStore:
         self._fail_stop.step(kept)
 
     def _write_file(self, snapshot: Snapshot) -> bool:
-        if isinstance(self._files, ScratchSnapshots):
+        if isinstance(self._files, TempSnapshots):
             return self._files.write(snapshot.slot, snapshot.data)
         was_removed = self._is_removed()  # The directory may be back by the time that the write has failed.
         try:

@@ -2,8 +2,8 @@
 
 Once a second the executor forks a **standby**: a sleeping copy of itself, which shares its memory copy-on-write.
 The supervisor keeps the log from the standby's slot on. When the executor is lost, the standby takes its place and
-replays that log, up to the slot at fault. There it waits for a verdict in the log, or for another replica's snapshot.
-So the rollback itself needs no snapshot, no disk and no other replica. Code that takes too much memory
+replays that log, up to the slot at fault. There it waits for a fault record in the log, or for another replica's
+snapshot. So the rollback itself needs no snapshot, no disk and no other replica. Code that takes too much memory
 (``roles.memory_monitor``) is killed, and then treated like code that has crashed.
 
 Snapshots are taken by another fork, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
@@ -27,9 +27,9 @@ from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     OUTSIDE_LOG,
     FaultKind,
+    FaultRecord,
     Reading,
     ReplyDigests,
-    Verdict,
     decode_outline,
     has_raised,
 )
@@ -99,7 +99,7 @@ class _Watchdog:
         #: Whether the garbage collector has been running since the first half of the timeout. If so, a hang is in the
         #: collector, and not in the method.
         self._was_collecting = False
-        #: The memory that the code at ``position`` has taken, and the cause for a verdict if that is too much.
+        #: The memory that the code at ``position`` has taken, and the cause for a fault record if that is too much.
         self._growth: MemoryGrowth | None = None
         self._excess = ""
 
@@ -121,8 +121,8 @@ class _Watchdog:
         """Stop watching, since the process is idle or gone."""
         self.position, self.running_s, self._is_hung, self._excess = None, 0.0, False, ""
 
-    def blame(self, process: ExecutorProcess, *, may_collect: bool = False) -> Verdict | None:
-        """Return the verdict on the user code in a process that has died or must stop, or None to retry its work.
+    def blame(self, process: ExecutorProcess, *, may_collect: bool = False) -> FaultRecord | None:
+        """Return the fault of the user code in a process that has died or must stop, or None to retry its work.
 
         A hang is blamed at once, but a death only if it repeats in the same slot and object. A single death proves
         nothing, since a busy process that somebody kills is always running some method. Code that has taken too much
@@ -160,8 +160,8 @@ class _Snapshots:
         self._is_fork = True
         self._data = ChunkedBytes()
         #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
-        self._faults: list[Verdict] = []
-        self._earlier: list[Verdict] = []
+        self._faults: list[FaultRecord] = []
+        self._earlier: list[FaultRecord] = []
 
     def begin(self, process: ExecutorProcess, *, is_fork: bool = True) -> None:
         """Ask ``process`` to take the snapshot."""
@@ -215,14 +215,14 @@ class Supervisor:
 
     A job is one ``Execute`` request to the executor. ``done`` is called after each job, with the results of its slots
     (None if it had none) and the replies to its reads. A read that has to run again is passed back in place of its
-    reply. The results of a slot are reported once, unless a verdict changes them.
+    reply. The results of a slot are reported once, unless a fault record changes them.
     """
 
     def __init__(
         self, boot: Boot, done: Callable[[Applied | None, list[Reply | Reading]], None], fail_stop: FailStop
     ) -> None:
-        #: The fault that waits for a verdict. Until then neither the fault's slot nor any read is executed.
-        self.fault: Verdict | None = None
+        #: The fault that waits for a fault record. Until then neither the fault's slot nor any read is executed.
+        self.fault: FaultRecord | None = None
         #: The "Class.method" that has been running for more than a moment, else empty.
         self.executing = ""
         #: The slot that the executor has not got past for an election timeout, else None.
@@ -237,9 +237,9 @@ class Supervisor:
         self._snapshots = _Snapshots(boot.config.method_timeout_s)
         self._ticked_at_s = time.monotonic()
         self._reads: list[Reading] = []
-        #: The decided values from ``_standby_slot`` on, and the verdicts that apply to those slots.
+        #: The decided values from ``_standby_slot`` on, and the fault records that apply to those slots.
         self._log: list[bytes] = []
-        self._verdicts: list[Verdict] = []
+        self._fault_records: list[FaultRecord] = []
         self._standby_slot = 0
         #: The leader's digests that have come before their slot was executed here, by slot. With them a replay stops at
         #: the call that differs, even if the standby is renewed before the slot that carries them.
@@ -294,8 +294,8 @@ class Supervisor:
             for logged in batch.replied:
                 if logged.slot >= self._next_slot:
                     self._replied.setdefault(logged.slot, logged)
-            for verdict in batch.verdicts:
-                self._obey(verdict)
+            for fault in batch.fault_records:
+                self._obey(fault)
         self._reads += reads
         if self._pending is None:
             self._advance()
@@ -304,7 +304,7 @@ class Supervisor:
         """Replace the state by a snapshot. The next decision passed to ``execute`` must be for the snapshot's slot."""
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
-        self._log, self._verdicts, self.fault = [], [], None
+        self._log, self._fault_records, self.fault = [], [], None
         self._restoring, self._skip, self._base = snapshot, [], snapshot if self._needs_threads else None
         if is_used:
             self.close()
@@ -441,7 +441,7 @@ class Supervisor:
         reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
         slots = range(self._next_slot, self._next_slot + len(values))
         replied = {slot: self._replied[slot] for slot in slots if slot in self._replied} if self._replied else {}
-        return Execute(values, self._verdicts, reads, self._keeps_garbage, replied) if values or reads else None
+        return Execute(values, self._fault_records, reads, self._keeps_garbage, replied) if values or reads else None
 
     def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
@@ -512,13 +512,13 @@ class Supervisor:
 
     def _drop_executed(self) -> None:
         del self._log[: self._next_slot - self._standby_slot]
-        self._verdicts = [each for each in self._verdicts if each.slot >= self._next_slot]
+        self._fault_records = [each for each in self._fault_records if each.slot >= self._next_slot]
         self._replied = {slot: each for slot, each in self._replied.items() if slot >= self._next_slot}
         self._standby_slot = self._next_slot
 
     # Faults.
 
-    def _unexpected(self, applied: Applied) -> Verdict | None:
+    def _unexpected(self, applied: Applied) -> FaultRecord | None:
         """Find the first call that has raised here but not on the leader, or has replied otherwise (Rules R24, R25).
 
         If even the standby is past that call, the fault is put at the standby's slot, the earliest that can be undone.
@@ -549,7 +549,7 @@ class Supervisor:
             self._warn_at_s = self._warn_at_s or time.monotonic() + _WARN_AFTER_S
             self._roll_back()
 
-    def _failed(self, fault: Verdict) -> None:
+    def _failed(self, fault: FaultRecord) -> None:
         if not fault.objects:
             raise (RuntimeError if self._restoring is None else SnapshotUnusable)(fault.cause)
         logger.warning("the executor has stopped: %s", fault)
@@ -561,25 +561,25 @@ class Supervisor:
             self.fault = fault
         self._roll_back()
 
-    def _obey(self, verdict: Verdict) -> None:
-        """Make the executor apply ``verdict`` at ``verdict.slot``. Roll back if it has already begun that slot.
+    def _obey(self, record: FaultRecord) -> None:
+        """Make the executor apply ``record`` at ``record.slot``. Roll back if it has already begun that slot.
 
-        If even the standby is past that slot, no rollback is possible, and the executor will report the verdict as late
+        If even the standby is past that slot, no rollback is possible, and the executor will report the record as late
         (Rule R23).
         """
         fault = self.fault
-        if verdict.slot < self._standby_slot:
+        if record.slot < self._standby_slot:
             return
-        self._verdicts = [*self._verdicts, verdict]
-        if fault is not None and (verdict.slot <= fault.slot or verdict.objects == fault.objects):
+        self._fault_records = [*self._fault_records, record]
+        if fault is not None and (record.slot <= fault.slot or record.objects == fault.objects):
             self.fault = None
         started_below = self._next_slot + (len(self._pending.values) if type(self._pending) is Execute else 0)
-        if verdict.slot < started_below:
+        if record.slot < started_below:
             if self._standby is None:
                 return
             self._snapshots.abandon()
             self._roll_back()
-        self._reported_slot = min(self._reported_slot, verdict.slot)
+        self._reported_slot = min(self._reported_slot, record.slot)
 
     def _roll_back(self) -> None:
         """Replace the executor by its standby. If there is none, start a new process, unless that would lose state."""

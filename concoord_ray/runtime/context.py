@@ -155,10 +155,10 @@ def key() -> str | int:
     If one replicated object calls a method of another, that method gets the other object's key.
     """
     call = current()
-    subscript = call.effects.subscript(call.object_id, _receivers(sys._getframe(1)))
-    if not subscript:
+    key_text = call.effects.key_text(call.object_id, _receivers(sys._getframe(1)))
+    if not key_text:
         raise RuntimeError("concoord.key() works only in an object of a family: create it with keyed(), not remote().")
-    return key_of(subscript)
+    return key_of(key_text)
 
 
 def _receivers(frame: FrameType | None) -> Iterator[Any]:
@@ -545,8 +545,8 @@ class Effects(Protocol):
     def is_object(self, object_id: int, instance: Any) -> bool:
         """Return whether ``instance`` is the replicated object ``object_id`` itself."""
 
-    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
-        """Return the subscript of the first replicated object among ``receivers``, or else that of ``object_id``."""
+    def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
+        """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``."""
 
     def has_idle_ttl(self, object_id: int) -> bool:
         """Return whether an object is that of a key, in a family with ``idle_ttl``."""
@@ -554,8 +554,8 @@ class Effects(Protocol):
     def settings_changed(self, object_id: int) -> None:
         """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
 
-    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
-        """Return the value in a ``SealedValue``, with the classes of ``object_id``'s group.
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        """Return the value in a ``OpaqueValue``, with the classes of ``object_id``'s group.
 
         With ``for_good`` it stays open from now on. Code that may change nothing always gets a copy.
         """
@@ -605,7 +605,7 @@ class ReadOnlyEffects(Effects):
     )
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
-    id_of, copy, subscript = map(_passed_on, ("id_of", "copy", "subscript"))
+    id_of, copy, key_text = map(_passed_on, ("id_of", "copy", "key_text"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
         self._effects = effects
@@ -627,8 +627,8 @@ class ReadOnlyEffects(Effects):
         self._refuse("draw random numbers")
 
     @override
-    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
-        return self._effects.unseal(object_id, sealed, for_good=False)
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        return self._effects.open_opaque(object_id, opaque, for_good=False)
 
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")

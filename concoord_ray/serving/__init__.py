@@ -1,4 +1,4 @@
-"""A replica's service to its clients: batches, reads, leases, transfers of snapshots, and verdicts. It does no I/O.
+"""A replica's service to its clients: batches, reads, leases, snapshot transfers and fault records. It does no I/O.
 
 **A command** goes like this, once a client has sent it to the leader:
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from concoord_ray.paxos.messages import Member
-from concoord_ray.protocol.commands import Verdict
+from concoord_ray.protocol.commands import FaultRecord
 from concoord_ray.protocol.executor_results import DigestReport, Divergence, ObjectDigest
 
 #: The most names listed in a message.
@@ -23,7 +23,7 @@ class Comparison:
         self._void_to = 0
 
     def begin_after(self, slot: int) -> None:
-        """Ignore reports up to this slot, because a verdict has since dealt with the states that they describe."""
+        """Ignore reports up to this slot, because a fault record has since dealt with the states that they describe."""
         self._void_to = max(self._void_to, slot)
 
     def clear(self) -> None:
@@ -78,7 +78,7 @@ def _of_state(slot: int, class_name: str, found: list[ObjectDigest]) -> Divergen
     return Divergence(slot, class_name, text)
 
 
-def of_replies(fault: Verdict) -> Divergence:
+def of_replies(fault: FaultRecord) -> Divergence:
     """Return the note on a replica that has replied otherwise than the leader, and has got another replica's state."""
     text = (
         f"The replicas have diverged: {fault}. The replica has taken the state of one that answered rightly; with none "

@@ -1,4 +1,4 @@
-"""Decide when a leader proposes a verdict, and what it says of calls that may have been answered (Rules R21, R22)."""
+"""Decide when a leader proposes a quarantine, and which skipped calls may have been answered (Rules R21, R22)."""
 
 from __future__ import annotations
 
@@ -10,18 +10,25 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Ballot
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, Verdict, decode_outline, has_raised
+from concoord_ray.protocol.commands import (
+    BEFORE_ENTRIES,
+    OUTSIDE_LOG,
+    FaultKind,
+    FaultRecord,
+    decode_outline,
+    has_raised,
+)
 
 #: A leader waits this many heartbeats for other replicas to report that they have executed a slot without its fault.
 _GRACE_HEARTBEATS = 3
 
 
-class Verdicts:
-    """Tracks the faults that one replica has found, until they are in the log as verdicts."""
+class QuarantineProposer:
+    """Tracks the faults that one replica has found, until they are in the log as fault records."""
 
     def __init__(self, replica: Replica, config: Config) -> None:
         #: The fault at which this replica's executor waits, and since when.
-        self.fault: Verdict | None = None
+        self.fault: FaultRecord | None = None
         self.fault_at_s = 0.0
         self._replica = replica
         self._config = config
@@ -30,16 +37,16 @@ class Verdicts:
         self._leads_since_s = math.inf
         self._is_proposed = False
         #: Faults that stop no executor, such as those that snapshots find.
-        self._reported: list[Verdict] = []
+        self._reported: list[FaultRecord] = []
 
-    def stopped_at(self, fault: Verdict | None, now_s: float) -> None:
+    def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:
         """Record the fault at which the executor waits, None if it does not."""
         if fault is not self.fault:
             self.fault, self.fault_at_s, self._is_proposed = fault, now_s, False
             self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
-    def report(self, fault: Verdict) -> None:
-        """Queue a fault that a snapshot has found, to be proposed as a verdict.
+    def report(self, fault: FaultRecord) -> None:
+        """Queue a fault that a snapshot has found, to be proposed as a fault record.
 
         A follower ignores the fault, which will be found again.
         """
@@ -60,17 +67,17 @@ class Verdicts:
         )
 
     def tick(self, now_s: float) -> None:
-        """Check for a change of leadership. A new leader proposes its verdict again, in case that was lost."""
+        """Check for a change of leadership. A new leader proposes its fault record again, in case that was lost."""
         replica = self._replica
         leadership = (replica.view.epoch, replica.leader.ballot) if replica.is_leader else None
         if leadership != self._leadership:
             self._leadership, self._leads_since_s, self._is_proposed = leadership, now_s, False
             self._reported.clear()
 
-    def take_due(self, now_s: float) -> tuple[Verdict, ...]:
-        """Return the verdicts to propose in the leader's next slot. Later calls do not return them again."""
+    def take_due(self, now_s: float) -> tuple[FaultRecord, ...]:
+        """Return the fault records to propose in the leader's next slot. Later calls do not return them again."""
         leader = self._replica.leader
-        # An adopted slot that is not decided yet may carry an earlier leader's verdict.
+        # An adopted slot that is not decided yet may carry an earlier leader's fault record.
         if self._replica.learner.next_slot < leader.adopted_below:
             return ()
         due, self._reported = self._reported, []
@@ -83,7 +90,7 @@ class Verdicts:
         """Return the slot below which this leader, or an earlier one, may have answered calls."""
         return max(self._replica.leader.adopted_below, self._replica.truncation.applied_slot)
 
-    def _has_waited(self, fault: Verdict, now_s: float) -> bool:
+    def _has_waited(self, fault: FaultRecord, now_s: float) -> bool:
         """Return whether the other replicas have had enough time to execute the slot of ``fault`` without a fault.
 
         There is no wait if the fault is outside the log, or is missing code for a call that cannot have been answered.
@@ -96,7 +103,7 @@ class Verdicts:
             return False
         return now_s - self._leads_since_s >= self._config.election_timeout_s
 
-    def _complete(self, fault: Verdict) -> Verdict:
+    def _complete(self, fault: FaultRecord) -> FaultRecord:
         """Complete a fault for the log: set its slot, and say which of the skipped calls may have been answered."""
         replica, below = self._replica, self._answered_below()
         if fault.slot == OUTSIDE_LOG:

@@ -44,12 +44,12 @@ from concoord_ray.protocol.commands import (
     Batch,
     Entry,
     ExpireSession,
+    FaultRecord,
     Outcome,
     Quarantine,
     Reading,
     Refusal,
     ReplyDigests,
-    Verdict,
     encode_message,
 )
 from concoord_ray.protocol.executor_results import Applied, DigestReport, Divergence, Reinstall, too_large
@@ -342,7 +342,7 @@ _HEARD_HEARTBEATS = 5
 #: Disconnected clients are removed from the routes in bulk, once there are at most this many routes per such client.
 _ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
-_ABOUT_STATE = (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, Verdict)
+_ABOUT_STATE = (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, FaultRecord)
 
 
 #: A client or gateway, and a message for it.
@@ -448,7 +448,8 @@ class Service:
         No slot follows a large one until that is decided, since a large slot takes all the bandwidth.
 
         A new leader proposes no calls until it has executed the slots adopted from earlier leaders. Otherwise new calls
-        could follow an adopted slot with a fault, and a verdict would have to assume that they may have been answered.
+        could follow an adopted slot with a fault, and a fault record would have to assume that they may have been
+        answered.
         """
         if self.applied_slot < self.replica.leader.adopted_below:
             return False
@@ -604,8 +605,8 @@ class Service:
             self.replica.membership.resize(applied.size, applied.resized_slot)
         if applied.quarantined is not None:
             self.quarantined = applied.quarantined
-        if applied.verdicts:
-            self.state.obeyed(applied.verdicts, applied.next_slot, is_late=applied.is_late, now_s=now_s)
+        if applied.fault_records:
+            self.state.obeyed(applied.fault_records, applied.next_slot, is_late=applied.is_late, now_s=now_s)
         if applied.opened or applied.ended or applied.digests:
             for session, ttl_ns in applied.opened:
                 self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
@@ -676,10 +677,10 @@ class Service:
                 self._propose((), now_s, wall_ns)
             self.readings.advance(now_s)
 
-    def propose_verdicts(self, now_s: float, wall_ns: int) -> None:
-        """Propose the verdicts that are due, even if the backlog or the log is full. Call it after ``tick``."""
-        if self.replica.is_leader and self._may_stamp() and (verdicts := self.state.verdicts.take_due(now_s)):
-            self._propose((), now_s, wall_ns, verdicts)
+    def propose_fault_records(self, now_s: float, wall_ns: int) -> None:
+        """Propose the fault records that are due, even if the backlog or the log is full. Call it after ``tick``."""
+        if self.replica.is_leader and self._may_stamp() and (fault_records := self.state.fault_records.take_due(now_s)):
+            self._propose((), now_s, wall_ns, fault_records)
 
     def log_replies(self, now_s: float) -> None:
         """If this replica leads, propose the digests of its replies that no batch has taken yet (Rule R25)."""
@@ -760,14 +761,14 @@ class Service:
         entries: tuple[Entry, ...],
         now_s: float,
         wall_ns: int,
-        verdicts: tuple[Verdict, ...] = (),
+        fault_records: tuple[FaultRecord, ...] = (),
         compares: bool = False,
     ) -> None:
         self._stamped_ns = self.now_ns(now_s)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
         rules = RULES_VERSION, self._entropy(ENTROPY_BYTES), compares
-        head = self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, verdicts
+        head = self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, fault_records
         batch = Batch(*head, *outcomes, *rules, replied=self._take_replied() if self.unchecked else ())
         self._checked_slot = applied
         self._raised.clear()

@@ -19,12 +19,12 @@ from concoord_ray.paxos.log import COPIES, NEVER, Learner
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultKind, Verdict
+from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.serving.catching_up import Lag
 from concoord_ray.serving.divergence import REMEMBERED, Comparison, of_replies
-from concoord_ray.serving.quarantine_proposals import Verdicts
+from concoord_ray.serving.quarantine_proposals import QuarantineProposer
 
 logger = logging.getLogger(__name__)
 
@@ -57,14 +57,14 @@ _LEADER_GROWTH = 4
 
 #: The minimum pause after a trial snapshot (see ``Trials``).
 _TRIAL_INTERVAL_S = 1.0
-#: The least pause after a failed snapshot, unless a verdict comes sooner.
+#: The least pause after a failed snapshot, unless a fault record comes sooner.
 SNAPSHOT_RETRY_S = 5.0
 #: The pause after a trial is this long for each byte of the snapshot, 2 s for 1 MB.
 _PAUSE_S_PER_BYTE = 2.0 / (1 << 20)
-#: One failed snapshot leads to this many verdicts at most. The next snapshot follows at once, and finds the rest.
-_MOST_VERDICTS = 256
+#: One failed snapshot leads to this many fault records at most. The next snapshot follows at once, and finds the rest.
+_MOST_FAULT_RECORDS = 256
 
-StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, Verdict]
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, FaultRecord]
 
 
 class Snapshot(NamedTuple):
@@ -74,7 +74,7 @@ class Snapshot(NamedTuple):
     data: ChunkedBytes
     #: One for each group that could not be pickled, and is not quarantined yet. A snapshot with faults is only good for
     #: a backup or a recovery: other replicas may be able to pickle those groups.
-    faults: Sequence[Verdict] = ()
+    faults: Sequence[FaultRecord] = ()
 
 
 def of_no_use(slot: int) -> SnapshotChunk:
@@ -244,8 +244,8 @@ class SnapshotSchedule:
     - When an epoch has begun. The next view change has to wait until the earlier epochs are on the replicas' disks.
     - When the log begins after ``durable_slot``, as it does after restoring another replica's snapshot. This replica
       could then not restart from its own disk alone.
-    - Until ``wanted_slot`` is reached: after a verdict, so that a restart does not run into its fault again; after a
-      gap in the log files; and at an orderly stop.
+    - Until ``wanted_slot`` is reached: after a fault record, so that a restart does not run into its fault again; after
+      a gap in the log files; and at an orderly stop.
     - When the last snapshot was removed or could not be written (``is_missing``).
 
     The leader takes these snapshots only if fewer than two other replicas can, because pickling delays everything else.
@@ -359,7 +359,7 @@ class Trials:
         self._not_before_s = now_s + self._pause_s
 
     def retry(self) -> None:
-        """End the pause after a failure, since a verdict may have removed its cause."""
+        """End the pause after a failure, since a fault record may have removed its cause."""
         if self.failure:
             self._not_before_s = 0.0
 
@@ -378,9 +378,9 @@ class StateKeeping:
     the leader's snapshot again. Meanwhile it goes on as usual, and may lead, since its replies are those in the log.
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
-    fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a verdict
-    skips, or that a verdict has chosen another replica's state. Its state is wrong then, so it does not lead, and does
-    not send or save its state. And a follower that lags far behind asks for one to skip ahead (``catching_up``).
+    fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a fault record
+    skips, or that a fault record has chosen another replica's state. Its state is wrong then, so it does not lead, and
+    does not send or save its state. And a follower that lags far behind asks for one to skip ahead (``catching_up``).
 
     It does no I/O: its messages go to the replica's outputs.
     """
@@ -388,7 +388,7 @@ class StateKeeping:
     def __init__(self, replica: Replica, config: Config) -> None:
         #: A snapshot that the executor has to restore before it executes any further slot.
         self.install: ChunkedBytes | None = None
-        self.verdicts = Verdicts(replica, config)
+        self.fault_records = QuarantineProposer(replica, config)
         self.lag = Lag(replica, config)
         self._config = config
         #: While this replica is out of step: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the time
@@ -413,7 +413,7 @@ class StateKeeping:
 
     @property
     def is_wrong(self) -> bool:
-        """Whether this replica's state contradicts a verdict."""
+        """Whether this replica's state contradicts a fault record."""
         return self._in_step_from > 0
 
     @property
@@ -439,7 +439,7 @@ class StateKeeping:
             self.lag.state_bytes = len(snapshot.data)
             self._tried()
 
-    def failed(self, failure: str, faults: Sequence[Verdict], now_s: float) -> None:
+    def failed(self, failure: str, faults: Sequence[FaultRecord], now_s: float) -> None:
         """Record that no snapshot can be taken, and have the groups that ``faults`` blame quarantined.
 
         A follower only reports a fault to the leader, which then tries to take a snapshot itself, because the cause may
@@ -448,7 +448,7 @@ class StateKeeping:
         self.trials.failed(failure, self._replica.truncation.applied_slot, now_s)
         self._tried()
         self._send_all(self._source.none())
-        for fault in faults[: _MOST_VERDICTS if self._replica.is_leader else 1]:
+        for fault in faults[: _MOST_FAULT_RECORDS if self._replica.is_leader else 1]:
             self.tell_leader(fault, now_s)
 
     def _tried(self) -> None:
@@ -469,7 +469,7 @@ class StateKeeping:
             for report in list(self._reports):
                 self.tell_leader(report, now_s)
 
-    def tell_leader(self, message: DigestReport | Verdict, now_s: float) -> None:
+    def tell_leader(self, message: DigestReport | FaultRecord, now_s: float) -> None:
         """Send digests or a fault to the leader, if there is one."""
         replica = self._replica
         if replica.is_leader:
@@ -477,12 +477,12 @@ class StateKeeping:
         elif replica.election.leader is not None:
             self._send_all([(replica.election.leader, message)])
 
-    def obeyed(self, verdicts: Sequence[Verdict], next_slot: int, *, is_late: bool, now_s: float) -> None:
-        """Handle verdicts that were executed. ``is_late``: this replica had executed calls that one of them skips."""
+    def obeyed(self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float) -> None:
+        """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
         self._comparison.begin_after(next_slot)
         self._reports.clear()
         self.trials.retry()
-        if is_late or any(each.source not in (None, self._replica.me) for each in verdicts):
+        if is_late or any(each.source not in (None, self._replica.me) for each in fault_records):
             self._in_step_from, self._out_of_step_at_s = next_slot, now_s
             self._source.drop()
             self._replica.election.is_barred = True
@@ -507,9 +507,11 @@ class StateKeeping:
                     self._tell_of(divergence)
         elif isinstance(message, Divergence):
             self._remember(message)
-        elif isinstance(message, Verdict) and source == self._replica.me:
-            self.verdicts.report(message)
-        elif isinstance(message, Verdict):  # A follower's snapshot has failed, maybe only on its node. Try one here.
+        elif isinstance(message, FaultRecord) and source == self._replica.me:
+            self.fault_records.report(message)
+        elif isinstance(
+            message, FaultRecord
+        ):  # A follower's snapshot has failed, maybe only on its node. Try one here.
             self._is_asked_to_try = True
         else:
             self._differs_at = self._differs_at or message.slot  # A later slot would restart the transfer.
@@ -533,10 +535,10 @@ class StateKeeping:
             if self._differs_at:
                 self._repair_at_s = now_s + self._repair_pause_s
                 self._repair_pause_s = min(2 * self._repair_pause_s, _LONGEST_REPAIR_PAUSE_S)
-            if (fault := self.verdicts.fault) is not None and fault.kind is FaultKind.REPLY:
+            if (fault := self.fault_records.fault) is not None and fault.kind is FaultKind.REPLY:
                 self._tell_of(of_replies(fault))
             self._differs_at = self._in_step_from = 0
-            self.verdicts.stopped_at(None, now_s)
+            self.fault_records.stopped_at(None, now_s)
             replica.election.is_barred = False
 
     def tick(self, now_s: float) -> None:
@@ -545,18 +547,18 @@ class StateKeeping:
         replica.truncation.is_wrong = self.is_wrong
         self._source.tick(now_s)
         self._trial_is_due = self.trials.is_due(replica, now_s)
-        self.verdicts.tick(now_s)
+        self.fault_records.tick(now_s)
         self._report_again(now_s)
         if replica.is_leader:
             self._differs_at = 0
         else:
             self._comparison.clear()
-        if replica.is_leader and self.verdicts.is_survived():
+        if replica.is_leader and self.fault_records.is_survived():
             replica.abdicate(now_s)
         if self._in_step_from:
             self._lead_if_alone(now_s)
-        # After a fault, wait before pulling a snapshot: a verdict normally arrives within an election timeout.
-        has_waited = now_s - self.verdicts.fault_at_s >= self._config.election_timeout_s
+        # After a fault, wait before pulling a snapshot: a fault record normally arrives within an election timeout.
+        has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
         is_stopped = has_waited and self._stopped_slot() is not None
         leader, sources = replica.election.leader, replica.peers
         if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
@@ -572,7 +574,7 @@ class StateKeeping:
         return self._differs_at > 0 and now_s >= self._repair_at_s and not self._replica.is_leader
 
     def _lead_if_alone(self, now_s: float) -> None:
-        """Let this replica lead although its state contradicts a verdict, if there has been no leader for a while.
+        """Let this replica lead although its state contradicts a fault record, if there has been no leader for a while.
 
         Its state then becomes the state of the ensemble.
         """
@@ -580,7 +582,7 @@ class StateKeeping:
         if replica.is_leader:
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
             self._in_step_from = 0
-            self.verdicts.report(Verdict((), "", "", source=replica.me))
+            self.fault_records.report(FaultRecord((), "", "", source=replica.me))
         elif replica.election.leader is not None:
             self._out_of_step_at_s, replica.election.is_barred = now_s, True
         elif now_s - self._out_of_step_at_s >= _OUT_OF_STEP_ELECTIONS * self._config.election_timeout_s:

@@ -42,7 +42,7 @@ class Blueprint:
     idle_ttl_s: float | None = None
     #: The rules version by whose rules it was prepared.
     rules_version = RULES_0_1
-    #: By subscript, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
+    #: By key text, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
     #: new if it is like an unused one of its own blueprint.
     earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
 
@@ -80,10 +80,10 @@ class Blueprint:
         except ValueError:  # A subclass of a builtin may have no signature.
             pass
 
-    def replace(self, old: Blueprint, subscripts: list[str]) -> None:
-        """Take the place of ``old``, which has constructed the objects for ``subscripts``, or remembers what has."""
+    def replace(self, old: Blueprint, key_texts: list[str]) -> None:
+        """Take the place of ``old``, which has constructed the objects for ``key_texts``, or remembers what has."""
         earlier, old.earlier, self.idle_ttl_s = old.earlier, {}, old.idle_ttl_s
-        self.earlier = {each: born for each in subscripts if (born := earlier.get(each, old)).new is not None}
+        self.earlier = {each: born for each in key_texts if (born := earlier.get(each, old)).new is not None}
 
     def construct(self, cls: type) -> Any:
         """Return a new instance. It gets its own copy of each argument, except for replicated objects."""

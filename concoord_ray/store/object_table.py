@@ -34,7 +34,7 @@ from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.opaque_values import GroupTable, SealedValue, encode_result
+from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue, encode_result
 from concoord_ray.pickling.state import by_identity, check, size_of
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
@@ -55,7 +55,7 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
-from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, subscript_of
+from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
 from concoord_ray.runtime.context import (
@@ -202,7 +202,7 @@ class ObjectTable:
             info = self.info(after)
             if info is None or (command.family and info.family != command.family):
                 continue
-            if (name := info.subscript if command.family else info.name) or command.unnamed:
+            if (name := info.key_text if command.family else info.name) or command.unnamed:
                 found.append((after, name))
                 if (room := room - len(name or "")) < 0:
                     break
@@ -435,7 +435,7 @@ class ObjectTable:
 
     def _contains(self, family: Record, command: Call) -> bool:
         args, kwargs = self._arguments(family, command, [])
-        return self.keyed((family.info.object_id, subscript_of(*args, **kwargs))) is not None
+        return self.keyed((family.info.object_id, text_of_key(*args, **kwargs))) is not None
 
     def _configure(self, family: Record, context: CallContext, command: Call) -> None:
         """Give a family other arguments for its next objects. If they are refused, it keeps the present ones."""
@@ -450,11 +450,11 @@ class ObjectTable:
         given = default_texts(cls) | argument_texts(cls, args, kwargs, lambda each: infos.get(identity(each)))
         given.update((name, text) for name, text in family.info.given.items() if name == IDLE_TTL)
         keyed = self.with_keyed(command.object_id)
-        blueprint.replace(family.instance, [each.info.subscript for each in keyed if each is not family])
+        blueprint.replace(family.instance, [each.info.key_text for each in keyed if each is not family])
         family.instance, family.info = blueprint, msgspec.structs.replace(family.info, given=given)
 
-    def subscript(self, object_id: int, receivers: Iterable[Any]) -> str:
-        """See ``Effects.subscript``. A read or a guard reaches the groups of its arguments without joining them."""
+    def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
+        """See ``Effects.key_text``. A read or a guard reaches the groups of its arguments without joining them."""
         if (own := self._objects.get(object_id)) is None:
             return ""
         groups = dict.fromkeys(filter(None, map(self.group, (object_id, *self._given))))
@@ -462,8 +462,8 @@ class ObjectTable:
             if each is own.instance or (own.instance is None and type(each) is own.code.cls):
                 break  # In a constructor the record has no instance yet.
             for other in (other for group in groups for other in group.objects.values() if other.instance is each):
-                return other.info.subscript
-        return subscript_of("") if own.info.is_family else own.info.subscript  # A family constructs ``Blueprint.new``.
+                return other.info.key_text
+        return text_of_key("") if own.info.is_family else own.info.key_text  # A family constructs ``Blueprint.new``.
 
     def blueprint(self, family_id: int) -> Blueprint | None:
         """Return the blueprint of a family. Return None if the family is deleted, frozen or not loaded."""
@@ -473,24 +473,24 @@ class ObjectTable:
     def forget_blueprint(self, object_id: int) -> None:
         """Let the object for a key count as one of its family's present blueprint."""
         info = self.info(object_id)
-        if info is not None and info.subscript and (blueprint := self.blueprint(info.family)) is not None:
-            blueprint.earlier.pop(info.subscript, None)
+        if info is not None and info.key_text and (blueprint := self.blueprint(info.family)) is not None:
+            blueprint.earlier.pop(info.key_text, None)
 
     def new_of(self, object_id: int) -> Any:
         """Return ``Blueprint.new`` for the object of a key. Return None if the object must stay, whatever its state."""
         record = self._objects.get(object_id)
-        if record is None or not record.info.subscript or not _is_usable(record) or object_id in self.pinned:
+        if record is None or not record.info.key_text or not _is_usable(record) or object_id in self.pinned:
             return None
         blueprint = self.blueprint(record.info.family)
-        new = None if blueprint is None else blueprint.earlier.get(record.info.subscript, blueprint).new
+        new = None if blueprint is None else blueprint.earlier.get(record.info.key_text, blueprint).new
         return new if type(new) is type(record.instance) else None
 
-    def create_keyed(self, context: CallContext, family: Record, subscript: str) -> Answer | None:
+    def create_keyed(self, context: CallContext, family: Record, key_text: str) -> Answer | None:
         """Run the constructor for a key. If it raises, or the family is quarantined, return the error instead."""
         if not _is_usable(family):
             return _unusable(family.info.object_id, family)
         blueprint: Blueprint = family.instance
-        record = self.add_keyed(context.object_id, family, subscript, family.group if blueprint.shared else None)
+        record = self.add_keyed(context.object_id, family, key_text, family.group if blueprint.shared else None)
 
         def construct() -> None:
             if record.group.has_user_code:
@@ -508,13 +508,13 @@ class ObjectTable:
             self.delete(context.object_id)
         return error
 
-    def add_keyed(self, object_id: int, family: Record, subscript: str, group: Group | None = None) -> Record:
+    def add_keyed(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
         """Add the object for a key, without an instance. It joins ``group``, or gets a group of its own."""
         if group is None:
             group = Group({}, {}, tuple(map(self.library.retain, family.group.codes)), family.group.installed)
-        name = keyed_name(family.info.name, subscript)
+        name = keyed_name(family.info.name, key_text)
         info = msgspec.structs.replace(
-            family.info, object_id=object_id, name=name, subscript=subscript, ensembles=(), parts=()
+            family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
         )
         return self._enter(Record(info, family.code, group, past_classes=family.past_classes))
 
@@ -618,8 +618,8 @@ class ObjectTable:
         table.receiver = record.code.cls
         return table
 
-    def unseal(self, object_id: int, sealed: SealedValue, *, for_good: bool) -> Any:
-        """Open a sealed value with the classes of an object's group; see ``Effects.unseal``.
+    def open_opaque(self, object_id: int, opaque: OpaqueValue, *, for_good: bool) -> Any:
+        """Open an opaque value with the classes of an object's group; see ``Effects.open_opaque``.
 
         A value that is opened for good brings its classes into the group, as an argument does. A copy uses the classes
         that the same read has met already, so that equal values compare equal.
@@ -633,7 +633,7 @@ class ObjectTable:
         # The first mapping is empty, since a stored value that does not fit into the object's classes is not refused.
         names = [{}, *(code.names for code in codes), named]
         table = GroupTable(ChainMap(met, self.library.by_id), names, group.installed)
-        result = sealed.load(table.load, for_good=for_good)
+        result = opaque.load(table.load, for_good=for_good)
         if for_good and group.objects:
             self.add_classes(group, table.classes(), table.imported)
         else:

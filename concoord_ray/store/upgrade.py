@@ -6,7 +6,7 @@ together: no group is swapped before all are migrated.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
 their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
-that remains in use is changed to refer to the new classes. A sealed value is opened only if it has one of the new
+that remains in use is changed to refer to the new classes. An opaque value is opened only if it has one of the new
 classes, or if ``migrate`` reads it.
 """
 
@@ -27,7 +27,7 @@ from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
 from concoord_ray.pickling.digest import digest
-from concoord_ray.pickling.opaque_values import GroupTable, SealedValue
+from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
@@ -149,7 +149,7 @@ def _migrated(
 
 
 def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
-    """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``user_code``."""
+    """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``code``."""
     before = record.info.about
     is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
     version = record.info.version + (_migrates(record, command) or not is_same)
@@ -226,8 +226,8 @@ class _Migrating(ReadOnlyEffects):
         self.alarms: list[Alarm] = []
 
     @override
-    def unseal(self, object_id: int, sealed: Any, *, for_good: bool = True) -> Any:
-        return self.rebuild.unseal(sealed)
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        return self.rebuild.open_opaque(opaque)
 
     @override
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:  # type: ignore[override]
@@ -342,9 +342,9 @@ class Rebuild(Reader):
             self._use(cls)
         return function
 
-    def unseal(self, sealed: SealedValue) -> Any:
-        """Open a sealed value of the copy for good, with the new classes."""
-        for version in sealed.versions():
+    def open_opaque(self, opaque: OpaqueValue) -> Any:
+        """Open an opaque value of the copy for good, with the new classes."""
+        for version in opaque.versions():
             if version.full_name in self._names:
                 _check_fields(version.full_name, version.fields, self._names[version.full_name])
         table = GroupTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
@@ -352,16 +352,16 @@ class Rebuild(Reader):
         def load(data: bytes, resolve: Resolve) -> Any:
             return ConvertingUnpickler(io.BytesIO(data), Finder(table.makers, resolve), with_defaults).load()
 
-        value = sealed.load(load, for_good=True)
+        value = opaque.load(load, for_good=True)
         for cls in (*table.classes(), *table.replacements):
             self._use(cls)
         return value
 
-    def _sealed(self, data: bytes | None, parts: tuple[Any, ...]) -> Any:
-        """Restore a ``SealedValue``, or the value in it if that has one of the upgraded classes."""
-        sealed = SealedValue(data, parts)
-        is_upgraded = any(version.full_name in self._upgraded for version in sealed.versions())
-        return self.unseal(sealed) if is_upgraded else sealed
+    def _opaque(self, data: bytes | None, parts: tuple[Any, ...]) -> Any:
+        """Restore a ``OpaqueValue``, or the value in it if that has one of the upgraded classes."""
+        opaque = OpaqueValue(data, parts)
+        is_upgraded = any(version.full_name in self._upgraded for version in opaque.versions())
+        return self.open_opaque(opaque) if is_upgraded else opaque
 
     def swap(self, loaded: Loaded) -> None:
         """Replace the group's data and code by those of the copy."""
@@ -412,7 +412,7 @@ class Rebuild(Reader):
 
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
-        makers = {**makers, pickled_name(SealedValue): self._sealed}
+        makers = {**makers, pickled_name(OpaqueValue): self._opaque}
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)

@@ -236,7 +236,7 @@ class Library:
     def adopt(self, code: Code) -> Code:
         """Retain an unloaded ``Code`` that comes from another ``Library``.
 
-        The ``StoredCode.copies`` of ``user_code`` are added to this library's ``Code`` of the same id, because a
+        The ``StoredCode.copies`` of ``code`` are added to this library's ``Code`` of the same id, because a
         group's data may need them.
         """
         known = self.retain(code)

@@ -9,7 +9,7 @@ import ray
 
 from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from concoord_ray.errors import CallTimeout
 from concoord_ray.paxos.messages import Role
@@ -42,7 +42,7 @@ class Faults:
         Everything that the session held is released, and its waiting calls raise SessionExpired. If no call is waiting,
         the process's next call that is not read-only raises SessionExpired.
         """
-        client = attachment_to(self.ensemble.name).client
+        client = connection_to(self.ensemble.name).client
         client.wait_until_open(_PATIENCE_S)
         ensemble.kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
 
@@ -55,7 +55,7 @@ class Faults:
             members = (*status.replicas, *status.acceptors)
             return not any(each.alive and (each.node_id, each.pid) == (member.node_id, member.pid) for each in members)
 
-        name = attachment_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
+        name = connection_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
         ray.kill(actors.find_actor(name), no_restart=False)
         self._wait_until(is_dead)
         return member

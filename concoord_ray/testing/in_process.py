@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from concoord_ray.api import import_time_handles
 from concoord_ray.api.ensemble import kill_session
-from concoord_ray.caller.ensemble_connection import Attachment, standing_in
+from concoord_ray.caller.ensemble_connection import EnsembleConnection, standing_in
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.cluster.gcs import Plan
@@ -117,8 +117,8 @@ class _SteppingClient(Client):
                 self.clock.note_answer((encode_message(asked), bytes(reply.payload)))
 
 
-class _LocalAttachment(Attachment):
-    """The attachment to a local ensemble. It has no gateway, and never uses Ray."""
+class _LocalConnection(EnsembleConnection):
+    """The connection to a local ensemble. It has no gateway, and never uses Ray."""
 
     client: _SteppingClient
 
@@ -150,12 +150,12 @@ class _Ensembles:
         self._settings = {"acceptors": 1, "replicas": 1, **_PATIENT, **settings}
         config_of(**self._settings)  # Refuse bad settings now, and not at the first call.
         self.clock = Clock()
-        self.running: dict[str, Attachment] = {}
+        self.running: dict[str, EnsembleConnection] = {}
         self._lock = threading.RLock()
         self._pid = os.getpid()
 
-    def start(self, name: str, settings: Mapping[str, Any]) -> Attachment:
-        """Return the attachment to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
+    def start(self, name: str, settings: Mapping[str, Any]) -> EnsembleConnection:
+        """Return the connection to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
         if self._pid != os.getpid():
             raise ConfigurationError(_FORKED)
         if (found := self.running.get(name)) is not None:
@@ -167,7 +167,7 @@ class _Ensembles:
                 plan = Plan(
                     name, uuid.uuid4().hex, secrets.token_bytes(32), config_of(**{**settings, **self._settings})
                 )
-                self.running[name] = _LocalAttachment(plan, self.clock)
+                self.running[name] = _LocalConnection(plan, self.clock)
             return self.running[name]
 
     def stop(self, name: str) -> None:

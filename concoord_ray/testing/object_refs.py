@@ -139,7 +139,7 @@ def known_to_ray() -> Iterator[None]:
 
 
 def _are_rays(refs: Any) -> bool:
-    """Return whether ``object_refs`` is anything but a list of refs that is empty or has a ``LocalRef``."""
+    """Return whether ``refs`` is anything but a list of refs that is empty or has a ``LocalRef``."""
     if not isinstance(refs, list) or not all(isinstance(ref, ray.ObjectRef) for ref in refs):
         return True
     return bool(refs) and not any(isinstance(ref, LocalRef) for ref in refs)

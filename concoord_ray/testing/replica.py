@@ -44,7 +44,7 @@ class InProcessReplica:
         self.timer_errors, self.last_traceback = 0, ""
         self._crowded: tuple[int, ...] = ()
         self._lock = threading.RLock()
-        client.tracker.participant.send = self.receive  # type: ignore[method-assign]
+        client.tracker.messenger.send = self.receive  # type: ignore[method-assign]
         client.start()
         client.on_loop(client.tracker.connected, LEADER)
         self.send(Leading())
@@ -101,7 +101,7 @@ class InProcessReplica:
     def decide(self, *entries: Entry) -> list[Reply]:
         """Execute a slot with these entries. Send its replies to the client, and return them.
 
-        Raises ConcoordError for a fault that would lead to a verdict. The client is closed then: the slot is half
+        Raises ConcoordError for a fault that would lead to a fault record. The client is closed then: the slot is half
         executed, and there is no standby to go back to.
         """
         with self._executing():

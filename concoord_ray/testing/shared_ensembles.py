@@ -12,7 +12,7 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, import_time_handles
-from concoord_ray.caller.ensemble_connection import attachment_to, detach
+from concoord_ray.caller.ensemble_connection import connection_to, detach
 from concoord_ray.client.pagination import list_all
 from concoord_ray.cluster import gcs, settings
 from concoord_ray.config import Config
@@ -79,7 +79,7 @@ class SharedEnsembles:
         self._started.add(name)
         detach(name)  # The last test's session ends, with its calls.
         started = ensemble.init(name, acceptors=self._size, replicas=self._size)
-        client = attachment_to(name).client
+        client = connection_to(name).client
         for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
             with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
                 client.call(Delete(object_id))

@@ -30,9 +30,9 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
         return bytes(StateMachine("e").snapshot())
 
     client = SimpleNamespace(call=lambda *_, **__: [])
-    attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
-    monkeypatch.setattr(recovery, "attachment_to", lambda _: attachment)
-    monkeypatch.setattr(recovery, "_current_run", lambda _: attachment)
+    connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
+    monkeypatch.setattr(recovery, "connection_to", lambda _: connection)
+    monkeypatch.setattr(recovery, "_current_run", lambda _: connection)
     monkeypatch.setattr(gcs, "check_is_owner", lambda *_: None)
     monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
     return caught

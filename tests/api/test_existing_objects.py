@@ -23,8 +23,8 @@ def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     """An ensemble in this process."""
     caller = Log().open()
     client = SimpleNamespace(call=lambda command: result(caller.ask(command)))
-    attachment = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here"))
-    monkeypatch.setattr(decorator, "attach_or_init", lambda _: attachment)
+    connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here"))
+    monkeypatch.setattr(decorator, "attach_or_init", lambda _: connection)
     monkeypatch.setattr(decorator, "_warn_of_libraries", lambda *_: None)
 
 

@@ -60,7 +60,7 @@ def test_invalid_object_names_are_refused(name: Any) -> None:
         concoord.Lock.options(name=name)
 
 
-@pytest.mark.parametrize("name", ["name", "concoord_reference", "concoord_attachment"])
+@pytest.mark.parametrize("name", ["name", "concoord_reference", "concoord_connection"])
 def test_replicated_refuses_methods_with_names_of_handle_attributes(name: str) -> None:
     """Also inherited methods. The handle's own attribute would shadow them."""
     base = type("Base", (), {name: lambda self: 1})

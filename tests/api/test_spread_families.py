@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.client import Client
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.testing import LocalEnsemble
@@ -31,7 +31,7 @@ def counters(ensemble: Any = ("a", "b", "c")) -> Any:
 
 @contextmanager
 def down(name: str) -> Iterator[None]:
-    client, lost = attachment_to(name).client, concoord.QuorumLost("no leader")
+    client, lost = connection_to(name).client, concoord.QuorumLost("no leader")
     with patch.object(client, "call", side_effect=lost), patch.object(client, "call_async", side_effect=lost):
         yield
 

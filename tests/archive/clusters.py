@@ -1,9 +1,9 @@
 """A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.ownership``.
 
 A step is split into a look and an action, and anything may happen between the two. That stands for pauses of any
-length. A cluster's own leader may also write in the middle of a look, after the last link was read. An action may be
-cut short at each of its writes, which stands for crashes and for lost answers. The members of a run are reduced to what
-they do to the chain: write a link, write the release, be fenced, or die.
+length. A cluster's own leader may also write in the middle of a look, after the last manifest was read. An action may
+be cut short at each of its writes, which stands for crashes and for lost answers. The members of a run are reduced to
+what they do to the chain: write a manifest, write the release, be fenced, or die.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
-from concoord_ray.archive.manifest import ChainLink, Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.archive.ownership import (
     AskForHandOver,
     Begin,
@@ -56,8 +56,8 @@ class Cluster(NamedTuple):
     retention_s: float
     #: The desired state with which it has started.
     first_desired: DesiredState
-    #: The step that it has chosen and not yet taken, with the link that it has seen.
-    chosen: tuple[Step, ChainLink | None] | None = None
+    #: The step that it has chosen and not yet taken, with the manifest that it has seen.
+    chosen: tuple[Step, Manifest | None] | None = None
     #: Whether no other cluster reaches its members.
     is_cut_off: bool = False
     is_drained: bool = False
@@ -72,7 +72,7 @@ class Cluster(NamedTuple):
 
 class World(NamedTuple):
     clusters: tuple[Cluster, ...]
-    last: ChainLink | None = None
+    last: Manifest | None = None
     #: Whether ``archive_takeover_s`` has passed since ``last`` was written.
     is_silent: bool = False
     request: tuple[str, Successor] | None = None
@@ -87,10 +87,10 @@ class World(NamedTuple):
         changed = self.clusters[index]._replace(**fields)  # type: ignore[arg-type]
         return self._replace(clusters=(*self.clusters[:index], changed, *self.clusters[index + 1 :]))
 
-    def written(self, kind: LinkKind, run: RunInfo, successor: Successor | None = None) -> World:
+    def written(self, kind: ManifestKind, run: RunInfo, successor: Successor | None = None) -> World:
         number = 1 if self.last is None else self.last.number + 1
-        link = ChainLink(number, kind, run, 0, 0, 0, members=REGISTRY, successor=successor)
-        return self._replace(last=link, is_silent=False)
+        manifest = Manifest(number, kind, run, 0, 0, 0, members=REGISTRY, successor=successor)
+        return self._replace(last=manifest, is_silent=False)
 
 
 class Breach(AssertionError):
@@ -145,13 +145,13 @@ class Observation:
         return next((offer_of(record) for record in all_records if record.state is OwnershipState.GUEST), None)
 
 
-def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> World:
+def begin(world: World, index: int, step: Begin, last: Manifest | None) -> World:
     own = world.clusters[index]
     record = own.ownership
     assert record is not None
     check(record.state not in SERVING or own.is_over, "S4: members are removed before their state is safe")
     if step.source is Source.DISKS:
-        check(own.disks and last and last.kind is not LinkKind.RELEASE, "S3: the disks lack the archive's calls")
+        check(own.disks and last and last.kind is not ManifestKind.RELEASE, "S3: the disks lack the archive's calls")
     name, old = f"{record.cluster}{own.n_runs}", own.disks if step.source is Source.DISKS else record.run
     secret = {Secret.NEW: name, Secret.KEPT: old and old.secret_id, Secret.ASKED: last and last.owner.secret_id}
     ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name
@@ -161,25 +161,25 @@ def begin(world: World, index: int, step: Begin, last: ChainLink | None) -> Worl
     if record.run and own.was_guest and not world.has_failed:
         check((run.ensemble, run.secret_id) == (record.run.ensemble, record.run.secret_id), "S7: sessions end")
     if step.state is OwnershipState.CLAIMING and last and step.source is not Source.RECOVERY:
-        check(last.kind is LinkKind.RELEASE or last != world.last or world.is_silent, "S1: an owner is deposed")
+        check(last.kind is ManifestKind.RELEASE or last != world.last or world.is_silent, "S1: an owner is deposed")
     was_guest = own.was_guest or step.secret is Secret.ASKED
     fields = {"is_ahead": False, "is_over": False, "was_guest": was_guest, "n_runs": own.n_runs + 1}
     world = world._replace(has_failed=world.has_failed or bool(last and step.secret is Secret.NEW and not was_guest))
     return world.having(index, ownership=ownership.begun(record, step, run, last), **fields)
 
 
-def claim(world: World, index: int, after_link: int) -> World | None:
+def claim(world: World, index: int, after_manifest: int) -> World | None:
     """Write the claim by put-if-absent. Return None if the chain has gone on."""
     own, last = world.clusters[index], world.last
     record = own.ownership
     assert record is not None
     assert record.run is not None
-    if (0 if last is None else last.number) != after_link:
+    if (0 if last is None else last.number) != after_manifest:
         return None
     check(record.desired is not DesiredState.CALL, "S5: a mere client claims")
     if last is not None:
         is_own = last.owner.run_id == record.deposed
-        check(last.kind is LinkKind.RELEASE or world.is_silent or is_own, "S1: an owner is deposed")
+        check(last.kind is ManifestKind.RELEASE or world.is_silent or is_own, "S1: an owner is deposed")
         check(record.run.generation > last.owner.generation, "S2: the generation does not rise")
         is_kept = (
             not own.was_guest
@@ -192,10 +192,10 @@ def claim(world: World, index: int, after_link: int) -> World | None:
         )
         is_same = record.run.ensemble == last.owner.ensemble and record.source is not Source.DISKS
         check(not (is_same and lacks), "S3: sessions go on without all calls")
-    return world.written(LinkKind.CLAIM, record.run)
+    return world.written(ManifestKind.CLAIM, record.run)
 
 
-def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterator[World]:
+def act(world: World, index: int, step: Step, seen: Manifest | None) -> Iterator[World]:
     """Yield the world after each write of a step. The process may crash after any of them."""
     record = world.clusters[index].ownership
     assert record is not None
@@ -213,13 +213,13 @@ def act(world: World, index: int, step: Step, seen: ChainLink | None) -> Iterato
         yield (world := world.having(index, ownership=record))
         if isinstance(step, ClaimAfter):
             is_locked_here = seen is not None and seen.owner == record.run
-            if claimed := world if is_locked_here else claim(world, index, step.after_link):
+            if claimed := world if is_locked_here else claim(world, index, step.after_manifest):
                 yield claimed
                 yield claimed.having(index, ownership=record.as_owner(), is_ahead=True)
 
 
 def seen(world: World, index: int, own: Cluster | None = None) -> Step | None:
-    """Return a cluster's next step, None if it waits. ``own`` is what has become of it since it read the last link."""
+    """Return a cluster's next step, None if it waits. ``own`` is what has become of it since it read the chain."""
     own = own or world.clusters[index]
     if own.ownership is None:
         return None
@@ -250,7 +250,7 @@ def goes_on_elsewhere(world: World, record: OwnershipRecord) -> bool:
         return False
     is_awaited = last.successor is not None and last.successor.cluster != record.cluster
     is_shared = (run.ensemble, run.secret_id) == (last.owner.ensemble, last.owner.secret_id)
-    return is_shared and (is_awaited or last.kind is not LinkKind.RELEASE)
+    return is_shared and (is_awaited or last.kind is not ManifestKind.RELEASE)
 
 
 def members_step(world: World, index: int) -> World | None:
@@ -261,13 +261,13 @@ def members_step(world: World, index: int) -> World | None:
     if world.last is None or world.last.owner != own.ownership.run:  # It is fenced, and saves its state aside.
         return world.having(index, is_over=True, is_ahead=False)
     if own.ownership.state is OwnershipState.RELEASING:
-        released = world.written(LinkKind.RELEASE, own.ownership.run, own.ownership.successor)
+        released = world.written(ManifestKind.RELEASE, own.ownership.run, own.ownership.successor)
         return released.having(index, is_over=True, is_ahead=False)
-    return world.written(LinkKind.LOG, own.ownership.run) if world.is_silent else None
+    return world.written(ManifestKind.LOG, own.ownership.run) if world.is_silent else None
 
 
 def time_passes(world: World) -> World | None:
-    """Let the last link become silent, if its run has ended or is gone."""
+    """Let the last manifest become silent, if its run has ended or is gone."""
     last = world.last
     if last is None or world.is_silent:
         return None
@@ -413,4 +413,4 @@ def summary(world: World) -> str:
         else "-"
         for each in world.clusters
     )
-    return f"link {last}{' silent' * world.is_silent} | {' | '.join(parts)}"
+    return f"manifest {last}{' silent' * world.is_silent} | {' | '.join(parts)}"

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of, time_text
 from concoord_ray.archive.listing import list_archives
-from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo, SnapshotRef, encode_link, numeric_settings
+from concoord_ray.archive.manifest import (
+    Manifest,
+    ManifestKind,
+    RunInfo,
+    SnapshotRef,
+    encode_manifest,
+    numeric_settings,
+)
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
@@ -31,11 +38,11 @@ def snapshot_at(slot: int, ensemble: str = "e") -> bytes:
 
 @pytest.fixture
 def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
-    """Thirty links. Link n is written at second n, with slot n - 2 from just before. Every tenth has a snapshot."""
+    """Thirty manifests. The nth is written at second n, with slot n - 2 from just before. Each tenth has a snapshot."""
     monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
     made = Chain(f"file://{tmp_path}", "default")
-    claim = ChainLink(1, LinkKind.CLAIM, RUN, SECOND, SECOND, 0, age_s=1)
-    last = made.append(claim.with_readings([ClockReading(0, SECOND)]), None).link
+    claim = Manifest(1, ManifestKind.CLAIM, RUN, SECOND, SECOND, 0, age_s=1)
+    last = made.append(claim.with_readings([ClockReading(0, SECOND)]), None).manifest
     for number in range(2, 31):
         now_ns, snapshot = number * SECOND, last.snapshot
         if number % 10 == 0:
@@ -43,10 +50,12 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
             made.upload(snapshot, snapshot_at(last.next_slot), "e")
         stamp_ns = now_ns - SECOND // 2
         segment = Segment("e", last.next_slot, (encode_message(Batch(stamp_ns, stamp_ns, ())),))
-        link = replace(last.following(LinkKind.LOG, RUN, now_ns), next_slot=segment.next_slot, snapshot=snapshot)
+        manifest = replace(
+            last.following(ManifestKind.LOG, RUN, now_ns), next_slot=segment.next_slot, snapshot=snapshot
+        )
         readings = [*readings_in(segment), ClockReading(segment.next_slot, now_ns, now_ns)]
-        link = replace(link, age_s=number).with_readings(readings)
-        last = made.append(link, last, segment).link
+        manifest = replace(manifest, age_s=number).with_readings(readings)
+        last = made.append(manifest, last, segment).manifest
     return made
 
 
@@ -54,21 +63,21 @@ def path_of(chain: Chain, key: str) -> Path:
     return Path(chain.bucket.url_of(key).removeprefix("file://"))
 
 
-def test_the_last_link_is_found_across_folders(chain: Chain) -> None:
+def test_the_last_manifest_is_found_across_folders(chain: Chain) -> None:
     for number in (999, 1000, 999_999, 1_000_000):
-        chain.bucket.create(key_of(number), encode_link(replace(chain.read(30), number=number)))
-        assert chain.end().link.number == number
+        chain.bucket.create(key_of(number), encode_manifest(replace(chain.read(30), number=number)))
+        assert chain.end().manifest.number == number
     path_of(chain, key_of(2_000_000)).parent.mkdir(parents=True)
-    assert chain.end().link.number == 1_000_000
+    assert chain.end().manifest.number == 1_000_000
 
 
-def test_a_restore_reads_only_the_links_after_the_snapshot(chain: Chain) -> None:
+def test_a_restore_reads_only_the_manifests_after_the_snapshot(chain: Chain) -> None:
     chain.bucket.delete([key_of(19)])
     saved = chain.state(chain.read(25))
     assert (saved.first_slot, saved.next_slot) == (18, 24)
 
 
-def test_a_restore_reports_each_link_and_the_snapshot_as_progress(chain: Chain) -> None:
+def test_a_restore_reports_each_manifest_and_the_snapshot_as_progress(chain: Chain) -> None:
     told: list[tuple[int, int]] = []
     chain.state(chain.read(22), lambda _, done, total: told.append((done, total)))
     assert told == [(1, 4), (2, 4), (3, 4), (4, 4)]
@@ -88,11 +97,11 @@ def test_a_restore_ends_at_the_given_time(chain: Chain, second: float, slots: in
 
 
 @pytest.mark.parametrize("is_missing", [False, True])
-@pytest.mark.parametrize("piece", ["link", "snapshot"])
+@pytest.mark.parametrize("piece", ["manifest", "snapshot"])
 def test_a_damaged_or_missing_piece_is_named(chain: Chain, piece: str, is_missing: bool) -> None:
     last = chain.read(25)
     assert last.snapshot is not None
-    path = path_of(chain, key_of(23) if piece == "link" else last.snapshot.key)
+    path = path_of(chain, key_of(23) if piece == "manifest" else last.snapshot.key)
     path.write_bytes(path.read_bytes()[:-1])
     if is_missing:
         path.unlink()
@@ -101,7 +110,7 @@ def test_a_damaged_or_missing_piece_is_named(chain: Chain, piece: str, is_missin
     assert state_at(chain, 18 * SECOND).next_slot == 17
 
 
-def test_snapshots_without_links_are_not_an_empty_archive(chain: Chain) -> None:
+def test_snapshots_without_manifests_are_not_an_empty_archive(chain: Chain) -> None:
     chain.bucket.delete([key_of(number) for number in range(1, 31)])
     with pytest.raises(StorageCorrupt, match="has only snapshots"):
         chain.last()
@@ -115,14 +124,14 @@ def test_retention_keeps_what_its_oldest_time_needs(chain: Chain) -> None:
     with pytest.raises(ConfigurationError, match="begins at 1970-01-01T00:00:20"):
         state_at(chain, 19 * SECOND)
     chain.prune(chain.read(30), 0.0)
-    assert chain.state(chain.end().link).next_slot == 29
+    assert chain.state(chain.end().manifest).next_slot == 29
 
 
 def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) -> None:
     paused = chain.read(12)
     assert chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
     chain.prune(chain.read(31), 0.0)
-    assert chain.append(replace(paused, number=13), paused).link.owner == OTHER
+    assert chain.append(replace(paused, number=13), paused).manifest.owner == OTHER
     assert not chain.claim(RUN, None)
 
 
@@ -130,29 +139,29 @@ def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) 
 def test_a_deleted_archive_belongs_to_the_run_that_writes_first(
     chain: Chain, is_locked_here: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    last = chain.end().link
+    last = chain.end().manifest
     chain.bucket.delete([*map(key_of, range(1, 31)), *chain.snapshot_keys()])
     if is_locked_here:
         monkeypatch.setattr(time, "time_ns", lambda: 1)  # The other run's clock is behind.
         assert chain.claim(OTHER, None)
     end = chain.append(replace(last, number=31), last)
-    assert end.link.owner == chain.end().link.owner == (OTHER if is_locked_here else RUN)
+    assert end.manifest.owner == chain.end().manifest.owner == (OTHER if is_locked_here else RUN)
     assert is_locked_here or not chain.claim(OTHER, None)
-    assert is_locked_here or chain.append(replace(last, number=32), end.link).link.number == 32
+    assert is_locked_here or chain.append(replace(last, number=32), end.manifest).manifest.number == 32
 
 
 def test_a_claim_fails_if_the_owner_has_written_since_and_is_safe_to_repeat(chain: Chain) -> None:
     assert not chain.claim(OTHER, chain.read(29), (), snapshot_at(28, "f"))
     for _ in range(2):
         assert chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
-    assert chain.state(chain.end().link).ensemble == "f"
+    assert chain.state(chain.end().manifest).ensemble == "f"
 
 
 def test_a_claim_from_disks_has_no_state_that_could_pass_for_an_empty_one(tmp_path: Path) -> None:
     chain = Chain(f"file://{tmp_path}", "default")
     assert chain.claim(RUN, None, is_restart=True)
     with pytest.raises(StorageCorrupt, match="has no state"):
-        chain.state(chain.end().link)
+        chain.state(chain.end().manifest)
 
 
 def test_a_store_without_put_if_absent_is_refused(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,11 +175,11 @@ def test_a_store_without_put_if_absent_is_refused(chain: Chain, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("wall_ns", [0, 2**62])
-def test_a_link_is_stale_only_after_a_silence_whatever_time_it_has(wall_ns: int) -> None:
-    link = ChainLink(1, LinkKind.LOG, RUN, wall_ns, wall_ns, 0)
-    assert (link.is_stale(29), link.is_stale(30)) == (False, True)
+def test_a_manifest_is_stale_only_after_a_silence_whatever_time_it_has(wall_ns: int) -> None:
+    manifest = Manifest(1, ManifestKind.LOG, RUN, wall_ns, wall_ns, 0)
+    assert (manifest.is_stale(29), manifest.is_stale(30)) == (False, True)
 
 
-def test_links_keep_only_settings_that_are_numbers() -> None:
+def test_manifests_keep_only_settings_that_are_numbers() -> None:
     config = Config(session_ttl_s=3.0, max_objects=5, runtime_env={"env_vars": {"KEY": "secret"}})
     assert replace(RUN, settings=numeric_settings(config)).config == replace(config, runtime_env={})

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from concoord_ray.archive import ownership
-from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.archive.ownership import (
     Begin,
     ClaimAfter,
@@ -50,7 +50,7 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
     ("function", "right", "wrong", "rule"),
     [
         ("next_step", "(seen.is_silent and not seen.owner_answers)", "not seen.owner_answers", "S1"),
-        ("_while_claiming", "number == record.after_link", "True", "S1"),
+        ("_while_claiming", "number == record.after_manifest", "True", "S1"),
         ("_without_owner", "Secret.KEPT, last.owner.generation if last else 0", "Secret.KEPT, -1", "S2"),
         ("_without_owner", 'owner.ensemble if is_released else ""', "owner.ensemble", "S3"),
         ("_while_releasing", "if seen.writing is Writing.OVER", "if True", "S4"),
@@ -118,21 +118,21 @@ def test_a_drain_waits_for_holders_only_without_a_successor(
 def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
     desired: DesiredState, part: OwnershipState, step: Any, owner: str
 ) -> None:
-    last = ChainLink(1, LinkKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
+    last = Manifest(1, ManifestKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
     assert ownership.owner_to_join(OwnershipRecord("blue", desired, part), step, seen) == owner
 
 
 @pytest.mark.parametrize(("generation", "step"), [(5, Begin), (6, ClaimAfter)])
 def test_a_guests_members_claim_only_with_a_higher_generation_than_the_last_owners(generation: int, step: type) -> None:
-    release = ChainLink(1, LinkKind.RELEASE, RunInfo("theirs", "id", 5, "id", 1, "3"), 0, 0, 0)
+    release = Manifest(1, ManifestKind.RELEASE, RunInfo("theirs", "id", 5, "id", 1, "3"), 0, 0, 0)
     record = OwnershipRecord("blue", STAND_BY, OwnershipState.GUEST, RunInfo("ours", "id", generation, "id", 1, "3"))
     seen: Any = SimpleNamespace(last=release, is_drained=False)
     assert isinstance(next_step(record, seen), step)
 
 
 def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
-    release = ChainLink(1, LinkKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
+    release = Manifest(1, ManifestKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
     seen: Any = SimpleNamespace(last=release, is_silent=True, successor_is_busy=True)
     assert next_step(OwnershipRecord("blue", STAND_BY), seen) == Wait(Reason.SUCCESSOR)
 
@@ -140,15 +140,15 @@ def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
 @pytest.mark.parametrize(
     ("kind", "has_disks", "source"),
     [
-        (LinkKind.LOG, True, Source.DISKS),
-        (LinkKind.LOG, False, Source.ARCHIVE),
-        (LinkKind.RELEASE, True, Source.ARCHIVE),
+        (ManifestKind.LOG, True, Source.DISKS),
+        (ManifestKind.LOG, False, Source.ARCHIVE),
+        (ManifestKind.RELEASE, True, Source.ARCHIVE),
     ],
 )
 def test_a_start_prefers_the_disks_unless_the_archive_is_known_to_have_everything(
-    kind: LinkKind, has_disks: bool, source: Source
+    kind: ManifestKind, has_disks: bool, source: Source
 ) -> None:
-    last = ChainLink(1, kind, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0)
+    last = Manifest(1, kind, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_silent=True, owner_answers=False, is_drained=False, has_disks=has_disks)
     step = next_step(OwnershipRecord("blue", STAND_BY), seen)
     assert isinstance(step, Begin)
@@ -168,7 +168,7 @@ def test_a_client_of_an_archive_without_an_owner_waits_for_one_unless_it_is_leav
 
 def test_a_new_guest_calls_the_owner_from_which_it_has_the_secret() -> None:
     owner = RunInfo("theirs", "id", 0, "id", 1, "3")
-    last = ChainLink(1, LinkKind.LOG, owner, 0, 0, 0, members=REGISTRY)
+    last = Manifest(1, ManifestKind.LOG, owner, 0, 0, 0, members=REGISTRY)
     record = ownership.begun(
         OwnershipRecord("blue", STAND_BY), Begin(OwnershipState.GUEST, "id", Secret.ASKED), owner, last
     )
@@ -181,14 +181,14 @@ def test_a_drained_cluster_refuses_a_recovery_before_it_stops_anything() -> None
 
 
 @pytest.mark.parametrize(("writer", "step"), [("deposed", ClaimAfter(2)), ("another", End()), (None, End())])
-def test_a_recovery_claims_after_a_late_link_only_if_the_deposed_run_has_written_it(
+def test_a_recovery_claims_after_a_late_manifest_only_if_the_deposed_run_has_written_it(
     writer: str | None, step: Any
 ) -> None:
-    last = writer and ChainLink(2, LinkKind.LOG, RunInfo(writer, "id", 0, "id", 1, "3"), 0, 0, 0)
+    last = writer and Manifest(2, ManifestKind.LOG, RunInfo(writer, "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
     assert (
         next_step(
-            OwnershipRecord("blue", DesiredState.RECOVER, OwnershipState.CLAIMING, after_link=1, deposed="deposed"),
+            OwnershipRecord("blue", DesiredState.RECOVER, OwnershipState.CLAIMING, after_manifest=1, deposed="deposed"),
             seen,
         )
         == step
@@ -208,7 +208,7 @@ def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
 
 def test_a_cluster_that_has_missed_its_own_release_follows_the_successor_before_it_leaves() -> None:
     run = RunInfo("run", "id", 0, "id", 1, "3")
-    release = ChainLink(1, LinkKind.RELEASE, run, 0, 0, 0, successor=Successor("green", "guest", REGISTRY))
+    release = Manifest(1, ManifestKind.RELEASE, run, 0, 0, 0, successor=Successor("green", "guest", REGISTRY))
     seen: Any = SimpleNamespace(last=release, is_silent=False)
     assert next_step(OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.CLIENT, run), seen) == Follow(
         RemoteOwner("guest", REGISTRY)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from concoord_ray.archive import point_in_time
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.manifest import LinkKind, RunInfo, encode_link
+from concoord_ray.archive.manifest import ManifestKind, RunInfo, encode_manifest
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
@@ -30,7 +30,7 @@ def wall_ns(second: float) -> int:
 
 
 class Story:
-    """Writes an archive. A slot is stamped in the middle of each busy second, and a link follows every three."""
+    """Writes an archive. A slot is stamped in the middle of each busy second, and a manifest follows every three."""
 
     def __init__(self, chain: Chain, monkeypatch: pytest.MonkeyPatch, *, is_old: bool) -> None:
         self._chain, self._monkeypatch, self._is_old = chain, monkeypatch, is_old
@@ -78,23 +78,23 @@ class Story:
             patch.setattr(time, "time_ns", lambda: wall_ns(second))
             assert self._chain.claim(RUN, self._chain.last())
         if self._is_old:
-            claim = self._chain.end().link
-            self._chain.bucket.put(key_of(claim.number), [encode_link(replace(claim, stretches=()))])
+            claim = self._chain.end().manifest
+            self._chain.bucket.put(key_of(claim.number), [encode_manifest(replace(claim, stretches=()))])
 
     def _write(self, now_ns: int) -> None:
-        last = self._chain.end().link
+        last = self._chain.end().manifest
         segment, self._values = Segment("e", last.next_slot, tuple(self._values)), []
-        link = replace(last.following(LinkKind.LOG, RUN, now_ns), next_slot=segment.next_slot)
+        manifest = replace(last.following(ManifestKind.LOG, RUN, now_ns), next_slot=segment.next_slot)
         readings = [*readings_in(segment), ClockReading(segment.next_slot, now_ns, self._time_s * 10**9)]
         highest_ns = max(last.as_of_ns, *(each.wall_ns for each in readings))
-        link = replace(link, as_of_ns=highest_ns) if self._is_old else link.with_readings(readings)
-        self._chain.append(link, last, segment if segment.values else None)
+        manifest = replace(manifest, as_of_ns=highest_ns) if self._is_old else manifest.with_readings(readings)
+        self._chain.append(manifest, last, segment if segment.values else None)
 
 
 @pytest.fixture(params=["this release", "0.1.0"])
 def story(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
     monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
-    monkeypatch.setattr(point_in_time, "AT_ONCE", 1)  # So that a few links of 0.1.0 are read in several parts.
+    monkeypatch.setattr(point_in_time, "AT_ONCE", 1)  # So that a few manifests of 0.1.0 are read in several parts.
     return Story(Chain(f"file://{tmp_path}", "default"), monkeypatch, is_old=request.param == "0.1.0")
 
 

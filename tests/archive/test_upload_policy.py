@@ -1,4 +1,4 @@
-"""A leader's writes to the archive, and their times. The bucket takes every link; tests/sim has one that fails."""
+"""A leader's writes to the archive, and their times. The bucket takes every manifest; tests/sim has one that fails."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.archive.manifest import NO_STATE, ChainLink, LinkKind, RunInfo
+from concoord_ray.archive.manifest import NO_STATE, Manifest, ManifestKind, RunInfo
 from concoord_ray.archive.timeline import Timeline
 from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.objects import Counter
@@ -26,7 +26,7 @@ class Writing:
         self.counter = self.client.create(Counter)
         self.replica = self.cluster.leader.service.replica
         self.writer = ChainWriter(RUN, self.cluster.config)
-        self.writer.found(ChainLink(1, LinkKind.CLAIM, RUN, 0, 0, next_slot), is_whole=True, was_writing=False)
+        self.writer.found(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_whole=True, was_writing=False)
 
     def upload(self, *, has_failed: bool = False) -> bool:
         """Take and upload a snapshot if one is due. Return whether one was."""
@@ -37,11 +37,11 @@ class Writing:
             self.writer.uploaded(now_s, has_failed=has_failed)
         return is_due
 
-    def link(self, ahead_ns: int = 0) -> ChainLink:
+    def manifest(self, ahead_ns: int = 0) -> Manifest:
         now_ns = round(self.cluster.now_s * SECOND_NS)
-        link, _ = self.writer.next_link(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
-        self.writer.found(link, is_whole=True, was_writing=True)
-        return link
+        manifest, _ = self.writer.next_manifest(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
+        self.writer.found(manifest, is_whole=True, was_writing=True)
+        return manifest
 
 
 @pytest.mark.parametrize(("is_ending", "waits_s"), [(False, [3, 3, 3, 6, 12, 24, 60, 60]), (True, [3] * 8)])
@@ -64,33 +64,33 @@ def test_a_chain_that_begins_with_a_snapshot_has_the_time_of_that_snapshot() -> 
     taken_ns = round(writing.cluster.now_s * SECOND_NS)
     assert writing.upload()
     writing.cluster.now_s += 60
-    link = writing.link()
-    assert (link.follows_gap, link.next_slot) == (True, writing.replica.truncation.applied_slot)
-    assert [Timeline(link.stretches).places_of(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
+    manifest = writing.manifest()
+    assert (manifest.follows_gap, manifest.next_slot) == (True, writing.replica.truncation.applied_slot)
+    assert [Timeline(manifest.stretches).places_of(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
 
 
 def test_a_clock_that_jumps_ahead_while_a_leader_writes_is_not_taken_for_a_stop() -> None:
     writing = Writing()
-    writing.link()
-    assert writing.link(ahead_ns=100 * SECOND_NS).stretches[-1].jump_ns == 100 * SECOND_NS
+    writing.manifest()
+    assert writing.manifest(ahead_ns=100 * SECOND_NS).stretches[-1].jump_ns == 100 * SECOND_NS
 
 
-@pytest.mark.parametrize("is_named", [False, True], ids=["the snapshot is new", "the last link names it"])
-def test_a_run_is_released_by_the_first_link_that_has_its_final_state_in_a_snapshot(is_named: bool) -> None:
+@pytest.mark.parametrize("is_named", [False, True], ids=["the snapshot is new", "the last manifest names it"])
+def test_a_run_is_released_by_the_first_manifest_that_has_its_final_state_in_a_snapshot(is_named: bool) -> None:
     writing = Writing()
     assert writing.upload()
     if is_named:
-        assert writing.link().kind is LinkKind.LOG
+        assert writing.manifest().kind is ManifestKind.LOG
     replica = writing.replica
     replica.view = replace(replica.view, is_last=True, first_slot=replica.truncation.applied_slot)
-    assert writing.link().kind is LinkKind.RELEASE
+    assert writing.manifest().kind is ManifestKind.RELEASE
 
 
 @pytest.mark.parametrize("is_wanted", [False, True])
-def test_a_link_waits_for_its_turn_unless_somebody_waits_for_its_snapshot(is_wanted: bool) -> None:
+def test_a_manifest_waits_for_its_turn_unless_somebody_waits_for_its_snapshot(is_wanted: bool) -> None:
     writing = Writing()
-    writing.link()
+    writing.manifest()
     writing.writer.wanted_slot = int(is_wanted)
     assert writing.upload()
-    due = [writing.writer.is_link_due(writing.replica, writing.cluster.now_s + later_s) for later_s in (0, 1.5)]
+    due = [writing.writer.is_manifest_due(writing.replica, writing.cluster.now_s + later_s) for later_s in (0, 1.5)]
     assert due == [is_wanted, True]

@@ -19,7 +19,7 @@ import ray
 import uvloop
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.client import Hints
 from concoord_ray.client.leader_client import LeaderClient
@@ -98,7 +98,7 @@ def _concurrently(call: Callable[[int], Awaitable[object]], numbers: range, at_o
 def idle() -> None:
     _leader()
     time.sleep(_MEASURE_S)
-    status, reconciler = concoord.status(), actors.find_actor(attachment_to("default").plan.reconciler_name)
+    status, reconciler = concoord.status(), actors.find_actor(connection_to("default").plan.reconciler_name)
     pids = [each.pid for each in (*status.replicas, *status.acceptors, *status.registries, *status.gateways)]
     pids.append(ray.get(reconciler.__ray_call__.remote(lambda _: os.getpid())))
     print(f"idle: all members {_load(pids)}, {sum(_memory_mb(pid) for pid in pids if pid)} MB")
@@ -190,7 +190,7 @@ class _Sessions(LeaderClient):
     """The connections of one client with many sessions, each of which has one waiting call."""
 
     def __init__(self, count: int, wait: Call) -> None:
-        client, now_s = attachment_to("default").client, time.monotonic()
+        client, now_s = connection_to("default").client, time.monotonic()
         super().__init__(client.boot, None, Hints(client))
         self._wait, self._ticks = wait, secrets.randbelow(10)
         self._open: dict[int, ClientSession] = {}

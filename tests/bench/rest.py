@@ -11,7 +11,7 @@ from typing import Any
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from tests.bench.measure import Row, Samples, rows
 from tests.integration.machines import with_descendants
@@ -54,7 +54,7 @@ def at_rest(ensemble: str) -> list[Row]:
 
     ray.get(concoord.Counter.options(name="hits at rest", ensemble=ensemble).remote().increment.remote())
     time.sleep(_SETTLE_S)  # The gateway starts.
-    members = [actors.find_actor(name) for name in actors.actor_names(attachment_to(ensemble).plan)]
+    members = [actors.find_actor(name) for name in actors.actor_names(connection_to(ensemble).plan)]
     actor: Any = ray.remote(num_cpus=0)(Empty)
     empty = [actor.remote() for _ in members]
     base, ours = f"CPU time a second of {len(empty)} empty actors", "CPU time a second of the members at rest"

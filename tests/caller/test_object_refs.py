@@ -195,7 +195,7 @@ def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemb
 
 
 def test_a_fork_keeps_existing_objects_for_good(here: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.caller.reference_counting.attachments", lambda: [here])
+    monkeypatch.setattr("concoord_ray.caller.reference_counting.connections", lambda: [here])
     lock = here.make(Lock)
     child = os.fork()
     if not child:

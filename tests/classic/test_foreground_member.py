@@ -37,7 +37,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         raise AssertionError("it went on to Ray")
 
     for name in ("connect", "connect_or_start"):
-        monkeypatch.setattr(terminal, name, started)
+        monkeypatch.setattr(foreground_member, name, started)
     monkeypatch.setattr(foreground_member, "_FIND_TIMEOUT_S", 0.2)
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # This process keeps its own handlers.
     monkeypatch.chdir(tmp_path)

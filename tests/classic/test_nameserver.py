@@ -291,7 +291,7 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     assert Proxy("locks.example")._concoord_call("increment", (), {}) == 1
 
     ensemble.stop(Role.ACCEPTOR, 1)
-    shutil.rmtree(ensemble.boot(Role.ACCEPTOR, 1).data_directory(ensemble.scratch.name))  # So the view changes.
+    shutil.rmtree(ensemble.boot(Role.ACCEPTOR, 1).data_directory(ensemble.temp_dir.name))  # So the view changes.
     ensemble.start(Role.ACCEPTOR, 1)
     (moved,) = (f"{each.address}" for each in ensemble.directory().members if each.member[:2] == (Role.ACCEPTOR, 1))
     news = {'"concoord view 1"', f'"acceptor 1 {moved}"'}

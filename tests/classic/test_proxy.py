@@ -304,7 +304,7 @@ def test_a_proxy_follows_moved_members_without_its_endpoint() -> None:
             ensemble.stop(role, index)
             counter._concoord_call("increment", (), {})
             ensemble.start(role, index)
-            moved = ensemble.roles[role, index].participant.me
+            moved = ensemble.roles[role, index].messenger.me
             until(lambda: client.directory.members_of(role).get(index) == moved)
             until(lambda: all(ensemble.applied_slots()))
 

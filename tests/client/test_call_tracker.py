@@ -150,7 +150,7 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
     process.look(10)
     assert process.commands() == [(1, EndTask("t"))]
     process.receive(NotLeader(None, True))
-    late_s = time.monotonic() + 2 * process.tracker.participant.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * process.tracker.messenger.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
     process.tracker.tick(late_s)
     process.receive(Leading())
@@ -162,7 +162,7 @@ def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypat
 
 def test_an_expired_lease_ends_the_calls_that_await_its_loss(process: Process) -> None:
     lost, acquiring = process.begin(awaits_loss=True), process.begin()
-    ttl_s = process.tracker.participant.boot.config.session_ttl_s
+    ttl_s = process.tracker.messenger.boot.config.session_ttl_s
     process.tracker.tick(time.monotonic() + ttl_s - 1)
     assert lost.ending is None
     process.tracker.tick(time.monotonic() + ttl_s + 1)
@@ -200,7 +200,7 @@ def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Proc
 def test_each_connected_gateway_is_asked_to_watch_this_process(
     process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(process.tracker.participant.peers, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
+    monkeypatch.setattr(process.tracker.messenger.peers, "targets", lambda _: {GATEWAY: Address("127.0.0.1", 1)})
 
     def told() -> list[tuple[int, int]]:
         watches = [message for to, message in process.taken() if to == GATEWAY]
@@ -287,7 +287,7 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 ) -> None:
     call = process.begin()
     process.receive(NotLeader(None, True))
-    late_s = time.monotonic() + 2 * process.tracker.participant.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * process.tracker.messenger.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
     process.tracker.tick(late_s)
     with pytest.raises(OutcomeUnknown):
@@ -299,7 +299,7 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
 
 def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Process) -> None:
     """Nobody would take a grant any more."""
-    grace_s = process.tracker.participant.boot.config.cancel_timeout_s
+    grace_s = process.tracker.messenger.boot.config.cancel_timeout_s
     call = process.begin()
     process.tracker.time_out(call)
     process.tracker.perform()
@@ -329,7 +329,7 @@ def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Proce
     with pytest.raises(CallTimeout, match="withdrawn"):
         call.result()
     process.taken()
-    process.tracker.tick(time.monotonic() + process.tracker.participant.boot.config.cancel_timeout_s + 1)
+    process.tracker.tick(time.monotonic() + process.tracker.messenger.boot.config.cancel_timeout_s + 1)
     assert [command for _, command in process.commands() if isinstance(command, Cancel)] == []
 
 
@@ -353,7 +353,7 @@ def test_the_error_without_a_leader_names_silent_registries(sent: Sent) -> None:
     call = PendingCall(acquire("1"), readonly=False)
     tracker.begin(call)
     tracker.perform()
-    tracker.tick(time.monotonic() + 2 * tracker.participant.boot.config.quorum_timeout_s)
+    tracker.tick(time.monotonic() + 2 * tracker.messenger.boot.config.quorum_timeout_s)
     with pytest.raises(QuorumLost, match=r"heard of no replica.* registry 0, .* does not answer") as raised:
         call.result()
     assert "concoord.recover" not in str(raised.value)

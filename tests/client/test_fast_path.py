@@ -377,8 +377,8 @@ def test_interrupts_at_any_moment_of_a_with_block_return_its_permit_once(
 
     fast_path(here)
     info = here.create(Semaphore, 2)
-    attachment = SimpleNamespace(client=here.client, plan=SimpleNamespace(ensemble=here.ensemble))
-    monkeypatch.setattr(handle, "attachment_to", lambda *_: attachment)
+    connection = SimpleNamespace(client=here.client, plan=SimpleNamespace(ensemble=here.ensemble))
+    monkeypatch.setattr(handle, "connection_to", lambda *_: connection)
     semaphore: Handle[Semaphore] = Handle("here", here.ensemble, info)
     seen = exchanges(monkeypatch)
     with semaphore:

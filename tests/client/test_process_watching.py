@@ -88,7 +88,7 @@ async def test_a_gateway_expires_the_session_of_a_dead_process_and_retries(
         await asyncio.sleep(0.01)
     first = expired(sent)
     gateway.receive(LEADER, [NotLeader(None, True)])
-    late_s = time.monotonic() + 2 * gateway.participant.boot.config.quorum_timeout_s
+    late_s = time.monotonic() + 2 * gateway.messenger.boot.config.quorum_timeout_s
     monkeypatch.setattr(time, "monotonic", lambda: late_s)
     gateway.tick(late_s)
     gateway.receive(LEADER, [Leading()])

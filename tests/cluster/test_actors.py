@@ -49,8 +49,8 @@ def test_all_members_have_stopped_before_one_deletes_their_files(monkeypatch: py
     monkeypatch.setattr(actors, "running_members", lambda _: [(Role.ACCEPTOR, 0), (Role.REPLICA, 0)])
     monkeypatch.setattr(actors, "find_actor", lambda _: seen)
     monkeypatch.setattr(actors, "wait", seen.wait)
-    actors.delete_scratch(Plan("default", "an id", b"secret", Config()))
-    expected = ["stop.remote"] * 2 + ["wait"] + ["delete_scratch.remote"] * 2 + ["wait"]
+    actors.delete_temp_data(Plan("default", "an id", b"secret", Config()))
+    expected = ["stop.remote"] * 2 + ["wait"] + ["delete_temp_data.remote"] * 2 + ["wait"]
     assert [name for name, *_ in seen.mock_calls] == expected
 
 

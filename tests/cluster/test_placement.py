@@ -30,7 +30,7 @@ from concoord_ray.cluster.reconciler import Failures
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Member, Role, View, position_of
+from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.roles.member_directory import MemberReport
 
 
@@ -55,8 +55,8 @@ class World:
 
     def change_view(self) -> None:
         def newest(role: Role, count: int) -> tuple[int, ...]:
-            found = {position_of(index): index for each, index in sorted(self.running) if each is role}
-            return tuple(index for position, index in sorted(found.items()) if position < count)
+            found = {ordinal_of(index): index for each, index in sorted(self.running) if each is role}
+            return tuple(index for ordinal, index in sorted(found.items()) if ordinal < count)
 
         acceptors = tuple(Member(Role.ACCEPTOR, index, 1) for index in newest(Role.ACCEPTOR, self.size.acceptors))
         self.view = View(
@@ -116,7 +116,7 @@ class World:
                 assert self.layout.nodes.get(index) not in self.nodes, "it restarts members that live"
                 assert self.nodes[node].fits(self.config)
                 if self.config.placement == "STRICT_SPREAD":
-                    assert {position_of(i) for i, its in layout.nodes.items() if its == node} == {position_of(index)}
+                    assert {ordinal_of(i) for i, its in layout.nodes.items() if its == node} == {ordinal_of(index)}
         self.layout, self.running = layout, self.running & members
 
     def settle(self) -> list[str]:
@@ -157,7 +157,7 @@ def test_joining_nodes_never_lower_the_tolerance_and_end_in_the_best(
     assert not list(warnings_of(world.seen()))
     if not domain:
         reached = world.survives()
-        world.layout = world.layout.at({i: nodes[position_of(i) % len(nodes)].id for i in world.layout.nodes})
+        world.layout = world.layout.at({i: nodes[ordinal_of(i) % len(nodes)].id for i in world.layout.nodes})
         assert reached == world.survives()
 
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import ray
 
-from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo
+from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.cluster import actors, gcs, restart
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout
@@ -34,7 +34,7 @@ from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Joined, Member, Record, Role, View
-from concoord_ray.roles.acceptor import manifest_of
+from concoord_ray.roles.acceptor import metadata_of
 from concoord_ray.roles.member_directory import Boot, MemberReport
 from tests.disk.pieces import HIGH, accepted, flip, opened
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, proposed, view
@@ -74,13 +74,13 @@ def test_the_disks_of_an_archives_run_are_not_usable_once_a_recovery_has_replace
 
 def test_judge_refuses_two_unrelated_ensembles(disk: Disk, tmp_path: Path) -> None:
     later = Disk(tmp_path, OTHER, generation=1_800_000_000_000_000)
-    later.manifest = msgspec.structs.replace(later.manifest, is_first=True)
+    later.metadata = msgspec.structs.replace(later.metadata, is_first=True)
     later.vote(0, FIRST)
     with pytest.raises(ConfigurationError, match=f"{ENSEMBLE}, {OTHER}"):
         judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))
 
 
-def test_judge_reports_data_without_a_manifest_as_incomplete(tmp_path: Path) -> None:
+def test_judge_reports_data_without_metadata_as_incomplete(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     disk.save(3)
     assert judge(str(tmp_path), NAME, finds(disk)) == (None, "")  # Nothing was ever in it.
@@ -121,7 +121,7 @@ def test_judge_refuses_data_of_another_python_without_any_snapshot(tmp_path: Pat
     boot = Boot(NAME, ENSEMBLE, b"s" * 32, Config(storage=str(tmp_path)), Role.ACCEPTOR, 0, "namespace")
     disk, minor = Disk(tmp_path), sys.version_info.minor
     with opened(disk.directory(Role.ACCEPTOR, 0), ensemble=ENSEMBLE) as data:
-        data.append([manifest_of(boot, FIRST), Joined(FIRST)])
+        data.append([metadata_of(boot, FIRST), Joined(FIRST)])
     found = finds(disk)
     assert judge(str(tmp_path), NAME, found)[0] is not None
     with pytest.MonkeyPatch.context() as patched:
@@ -130,14 +130,14 @@ def test_judge_refuses_data_of_another_python_without_any_snapshot(tmp_path: Pat
             judge(str(tmp_path), NAME, found)
 
 
-def test_judge_reports_an_ensemble_without_a_manifest_beside_a_complete_one(disk: Disk, tmp_path: Path) -> None:
+def test_judge_reports_an_ensemble_without_metadata_beside_a_complete_one(disk: Disk, tmp_path: Path) -> None:
     (known,) = finds(disk)
     unknown = ("another node", NodeData(OTHER, {}, {3: 50}, may_have_begun=True))
     assert OTHER in judge(str(tmp_path), NAME, [known, unknown])[1]
 
 
 def test_judge_takes_the_settings_of_the_acceptor_that_has_voted_last(disk: Disk, tmp_path: Path) -> None:
-    disk.manifest = msgspec.structs.replace(disk.manifest, config=msgspec.msgpack.encode(Config(archive="s3://added")))
+    disk.metadata = msgspec.structs.replace(disk.metadata, config=msgspec.msgpack.encode(Config(archive="s3://added")))
     disk.vote(1, accepted(0))
     found, _ = judge(str(tmp_path), NAME, finds(disk))
     assert found is not None
@@ -235,7 +235,7 @@ def test_find_data_passes_over_a_copy_that_is_behind_the_archive(
     disk.vote(0, record)
     disk.save(0, snapshot_slot)
     answers.left += [scan(disk)]
-    archived = ChainLink(9, LinkKind.LOG, RunInfo("run", ENSEMBLE, 0, ENSEMBLE, 1, "3.11"), 0, 0, next_slot=50)
+    archived = Manifest(9, ManifestKind.LOG, RunInfo("run", ENSEMBLE, 0, ENSEMBLE, 1, "3.11"), 0, 0, next_slot=50)
     assert (find_data(str(disk.root), NAME, math.inf, archived) is not None) == is_used
 
 
@@ -383,7 +383,7 @@ def test_unreadable_data_of_a_replaced_ensemble_are_ignored(disk: Disk, tmp_path
         disk.save(index, 5000)
         flip(disk.directory(Role.ACCEPTOR, index) / FILE_NAME, 20, 0xFF)
     later = Disk(tmp_path, OTHER, generation=1_700_000_000)
-    later.manifest = msgspec.structs.replace(later.manifest, replaced=(ENSEMBLE,))
+    later.metadata = msgspec.structs.replace(later.metadata, replaced=(ENSEMBLE,))
     for index in range(3):
         later.vote(index, FIRST)
     found, lack = judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))

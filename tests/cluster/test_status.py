@@ -89,12 +89,12 @@ def test_starved_members_are_named_by_node_with_the_remedy_that_fits() -> None:
 
 
 def test_a_member_records_each_change_of_its_starvation_until_the_gcs_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    verdicts, recorded = [False, False, True, True, True, False], list[bool]()
+    answers, recorded = [False, False, True, True, True, False], list[bool]()
 
     def is_starved_since(*_: object) -> bool:
-        if not verdicts:
+        if not answers:
             raise asyncio.CancelledError
-        return verdicts.pop(0)
+        return answers.pop(0)
 
     def set_starved(*arguments: object) -> None:
         recorded.append(arguments[-1] is not None)

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import Manifest
+from concoord_ray.disk.acceptor_storage import EnsembleMetadata
 from concoord_ray.disk.files import SnapshotFiles, directory_of
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, Truncated, View, stop_sign
 from tests.disk.pieces import HIGH, accepted, opened
@@ -30,9 +30,9 @@ def view(epoch: int, acceptors: Sequence[int | Member], replicas: int = 3, first
 FIRST = view(0, (0, 1, 2))
 
 
-def manifest(storage: Path, ensemble: str = ENSEMBLE, generation: int = 0, first: View = FIRST) -> Manifest:
+def metadata(storage: Path, ensemble: str = ENSEMBLE, generation: int = 0, first: View = FIRST) -> EnsembleMetadata:
     config = msgspec.msgpack.encode(Config(storage=str(storage)))
-    return Manifest(NAME, ensemble, b"s" * 32, config, generation, first, (), sys.version_info.minor)
+    return EnsembleMetadata(NAME, ensemble, b"s" * 32, config, generation, first, (), sys.version_info.minor)
 
 
 def proposed(following: View) -> Accepted:
@@ -49,24 +49,24 @@ class Disk:
 
     def __init__(self, root: Path, ensemble: str = ENSEMBLE, generation: int = 0, first: View = FIRST) -> None:
         self.root = root
-        self.manifest = manifest(root, ensemble, generation, first)
+        self.metadata = metadata(root, ensemble, generation, first)
 
     def directory(self, role: Role, index: int) -> Path:
-        return directory_of(str(self.root), NAME, self.manifest.ensemble) / f"{role}-{index}"
+        return directory_of(str(self.root), NAME, self.metadata.ensemble) / f"{role}-{index}"
 
     def vote(self, index: int, *records: Record | View, run_id: int = 1) -> Path:
         """Write an acceptor's data: the views that it has joined, and other records."""
         directory = self.directory(Role.ACCEPTOR, index)
         told: list[Record] = [Joined(each) if isinstance(each, View) else each for each in records]
         incarnation = acceptor(index, run_id).incarnation
-        with opened(directory, ensemble=self.manifest.ensemble, index=index, incarnation=incarnation) as data:
-            data.append([self.manifest, *told])
+        with opened(directory, ensemble=self.metadata.ensemble, index=index, incarnation=incarnation) as data:
+            data.append([self.metadata, *told])
         return directory
 
     def save(self, index: int, *slots: int) -> Path:
         """Write a replica's snapshots of these slots."""
         directory = self.directory(Role.REPLICA, index)
-        files = SnapshotFiles(directory, ensemble=self.manifest.ensemble)
+        files = SnapshotFiles(directory, ensemble=self.metadata.ensemble)
         for slot in slots:
             files.write(slot, b"a state")
         files.close()
@@ -75,7 +75,7 @@ class Disk:
     def save_seed(self, index: int, slot: int) -> Path:
         """Write a replica's seed: the initial state of a recovered ensemble."""
         directory = self.directory(Role.REPLICA, index)
-        files = SnapshotFiles(directory, ensemble=self.manifest.ensemble)
+        files = SnapshotFiles(directory, ensemble=self.metadata.ensemble)
         files.write_seed(slot, b"a seed")
         files.close()
         return directory

@@ -15,7 +15,7 @@ from concoord_ray.disk.sqlite_table import sound_rows
 from concoord_ray.paxos.messages import Role
 from tests.disk.children import child
 from tests.disk.pieces import HIGH, accepted_slots, flip, opened
-from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, manifest, proposed, view
+from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, metadata, proposed, view
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_a_scan_reports_all_data_and_changes_nothing(disk: Disk) -> None:
     before = bytes_in(disk.root)
     kept = scanned(disk)
     assert bytes_in(disk.root) == before
-    assert kept.manifest == manifest(disk.root)
+    assert kept.metadata == metadata(disk.root)
     votes = votes_of(kept, 0)
     assert (votes.incarnation, votes.joined, votes.dropped_below) == (acceptor(0).incarnation, (FIRST,), 5)
     assert votes.proposed == ((HIGH, later),)
@@ -182,14 +182,14 @@ def test_data_that_were_set_aside_are_not_reported(disk: Disk) -> None:
     set_aside(disk.vote(1, FIRST), "retired")
     set_aside(disk.save(1, 5), "retired")
     kept = scanned(disk)
-    assert (kept.manifest, kept.acceptors, kept.replicas) == (None, {}, {})
+    assert (kept.metadata, kept.acceptors, kept.replicas) == (None, {}, {})
     assert kept.may_have_begun, "there was something"
 
 
-def test_a_disk_with_only_replicas_is_reported_without_a_manifest(disk: Disk) -> None:
+def test_a_disk_with_only_replicas_is_reported_without_metadata(disk: Disk) -> None:
     disk.save(4, 5)
     kept = scanned(disk)
-    assert (kept.ensemble, kept.manifest, kept.replicas) == (ENSEMBLE, None, {4: 5})
+    assert (kept.ensemble, kept.metadata, kept.replicas) == (ENSEMBLE, None, {4: 5})
 
 
 def test_empty_and_missing_directories_have_no_data(disk: Disk) -> None:
@@ -197,14 +197,14 @@ def test_empty_and_missing_directories_have_no_data(disk: Disk) -> None:
     assert scan_disk(str(disk.root / "nowhere"), NAME) == []
 
 
-def test_the_manifest_is_read_from_any_undamaged_acceptor(disk: Disk) -> None:
+def test_the_metadata_is_read_from_any_undamaged_acceptor(disk: Disk) -> None:
     directories = [disk.vote(index, FIRST) for index in range(3)]
     for directory in directories[:2]:
         flip(directory / FILE_NAME, 20, 0xFF)
-    assert scanned(disk).manifest == manifest(disk.root)
+    assert scanned(disk).metadata == metadata(disk.root)
     flip(directories[2] / FILE_NAME, 20, 0xFF)
     kept = scanned(disk)
-    assert (kept.manifest, kept.may_have_begun, list(kept.faults)) == (None, True, list(map(str, directories)))
+    assert (kept.metadata, kept.may_have_begun, list(kept.faults)) == (None, True, list(map(str, directories)))
 
 
 def snapshot(directory: Path, slot: int) -> Path:

@@ -19,7 +19,7 @@ import pytest
 
 from concoord_ray.disk import journal
 from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_all_votes, read_journal
-from concoord_ray.disk.temp_storage import ScratchSnapshots, scratch_of, sweep, tail_of
+from concoord_ray.disk.temp_storage import TempSnapshots, sweep, tail_of, temp_dir_of
 from concoord_ray.errors import StorageBusy
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Promised, Record, Truncated
@@ -127,13 +127,13 @@ def full_at(size_bytes: int) -> Iterator[None]:
 @pytest.fixture
 def directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> Path:
     caplog.set_level(100, "concoord_ray.disk.temp_storage")  # ``full_at`` also strikes the files of pytest.
-    return tmp_path / "scratch" / "run" / "member-0"
+    return tmp_path / "temp_dir" / "run" / "member-0"
 
 
 def test_nothing_is_synced_and_all_is_private(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "fsync")
     Voter(directory).assert_survives()
-    with closing(ScratchSnapshots(directory, ensemble="e")) as files:
+    with closing(TempSnapshots(directory, ensemble="e")) as files:
         files.write(5, b"state")
     assert directory.parents[1].stat().st_mode & 0o777 == 0o700
 
@@ -320,21 +320,21 @@ def test_a_directory_that_others_can_write_to_is_not_used(directory: Path) -> No
 
 
 def test_a_snapshot_that_is_missing_is_asked_for_again(directory: Path) -> None:
-    with closing(ScratchSnapshots(directory, ensemble="e")) as files:
+    with closing(TempSnapshots(directory, ensemble="e")) as files:
         files.write(5, b"small")
         assert not files.needs_repair()
         with full_at(1000):
             assert not files.write(9, bytes(2000))
         assert files.begin() == (5, b"small")
-        assert "File too large" in files.scratch.fault
+        assert "File too large" in files.temp_dir.fault
         assert files.needs_repair()
         files.write(9, bytes(2000))
         assert [path.name for path in directory.glob("snapshot-*")] == [f"snapshot-{9:020}"]
         shutil.rmtree(directory.parents[1])
         assert files.needs_repair()
         files.write(9, b"again")
-        assert not files.scratch.fault
-    with closing(ScratchSnapshots(directory, ensemble="e")) as files:
+        assert not files.temp_dir.fault
+    with closing(TempSnapshots(directory, ensemble="e")) as files:
         assert files.begin() == (9, b"again")
 
 
@@ -348,10 +348,10 @@ def test_only_the_data_of_ended_nodes_are_swept() -> None:
         with socket.socket(socket.AF_UNIX) as former:
             former.bind(str(ended / "sockets/raylet"))
         nodes = {"alive": own, "dead": own, "before": ended, "lingering": ended}
-        voters = {node: Voter(scratch_of(session, node) / "run/member-0", short) for node, session in nodes.items()}
+        voters = {node: Voter(temp_dir_of(session, node) / "run/member-0", short) for node, session in nodes.items()}
         for node in ("alive", "dead", "before"):
             voters[node].journal.close()
-        elsewhere = ended / scratch_of(ended, "2-abc").name  # Of the machine "HOST-2", which shares the directory.
+        elsewhere = ended / temp_dir_of(ended, "2-abc").name  # Of the machine "HOST-2", which shares the directory.
         elsewhere.mkdir()
         abandoned = tail_of(Path("deleted"), short)
         abandoned.touch()

@@ -70,7 +70,7 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     hanging.result(PATIENCE_S)
     until(lambda: not here.client.call(calling(lock, "locked")))
     leader = leader_of(here)
-    assert leader.participant.own_report().load.methods[0].method == "Slow.wait_for_file"
+    assert leader.messenger.own_report().load.methods[0].method == "Slow.wait_for_file"
     assert leader.measure().counts[metrics.BUSY, ""] >= 1.0
 
 

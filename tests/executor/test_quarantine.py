@@ -375,7 +375,7 @@ def test_objects_that_cannot_be_pickled_do_not_keep_replicas_from_being_replaced
             future.exception(PATIENCE_S)
         for index in range(3):
             here.stop(Role.REPLICA, index)
-            shutil.rmtree(here.boot(Role.REPLICA, index).data_directory(here.scratch.name))
+            shutil.rmtree(here.boot(Role.REPLICA, index).data_directory(here.temp_dir.name))
             here.start(Role.REPLICA, index)
             until(lambda: call(here, large, "set", "b", 0) or quarantined(here) == [set(spoilt)] * 3)
         with pytest.raises(Quarantined, match=r"self\.cursor \(generator\).*None in place"):

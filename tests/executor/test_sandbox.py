@@ -32,7 +32,7 @@ from concoord_ray import objects
 from concoord_ray.executor.sandbox import SANDBOX, Sandbox
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.values import Counter
-from concoord_ray.pickling.opaque_values import seal
+from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import (
     ENTROPY_BYTES,
     RULES_0_1,
@@ -40,8 +40,8 @@ from concoord_ray.protocol.commands import (
     RULES_VERSION,
     Batch,
     Entry,
+    FaultRecord,
     Resume,
-    Verdict,
 )
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import current
@@ -67,17 +67,21 @@ class SandboxedLog(Log):
         self.batches: list[Batch] = []
         self._secret, self._rules_version = secret, rules_version
 
-    def decide(self, *entries: Entry, verdicts: Sequence[Verdict] = ()) -> list[Reply]:
+    def decide(self, *entries: Entry, fault_records: Sequence[FaultRecord] = ()) -> list[Reply]:
         slot = len(self.batches)
         entropy = hashlib.sha256(f"{self._secret}{slot}".encode()).digest() if self._rules_version > RULES_0_1 else b""
-        rules: dict[str, Any] = {"verdicts": tuple(verdicts), "rules_version": self._rules_version, "entropy": entropy}
+        rules: dict[str, Any] = {
+            "fault_records": tuple(fault_records),
+            "rules_version": self._rules_version,
+            "entropy": entropy,
+        }
         self.batches.append(Batch(self.time_ns, BEGAN_NS + self.time_ns, entries, **rules))
         with SANDBOX:
             snapshot = bytes(self.machines[0].snapshot())
             assert b"concoord_ray.executor" not in snapshot
             self.machines[1].restore(snapshot)
             for machine in self.machines:
-                machine.apply_batch(slot, self.batches[-1], verdicts)
+                machine.apply_batch(slot, self.batches[-1], fault_records)
         first, second = (machine.take_applied().replies for machine in self.machines)
         assert comparable(first) == comparable(second)
         return first
@@ -406,7 +410,7 @@ def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None
     (compared,) = client.call(mixed, "get", "fickle").pages
     assert are_distinct(compared, client.call(mixed, "get", "drawing"), client.call(tickets, "ticket"))
     client.call(client.create(objects.AtomicReference), "alter_and_get", lambda _: drawn())
-    cell = client.create(objects.AtomicReference, seal(Fickle()))
+    cell = client.create(objects.AtomicReference, make_opaque(Fickle()))
     client.call(cell, "compare_and_set", 1, 2)
     assert are_distinct(compared, *client.call(cell, "get").pages)
     log.machines[0].calls.on_user_code = seeded.append
@@ -416,7 +420,7 @@ def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None
 
 
 @pytest.mark.parametrize("keeps_calls", [False, True])
-def test_a_verdict_on_one_object_shifts_no_values(*, keeps_calls: bool) -> None:
+def test_a_fault_record_on_one_object_shifts_no_values(*, keeps_calls: bool) -> None:
     log = SandboxedLog()
     client = log.open()
     blamed, other = client.create(Diary), client.create(Diary)
@@ -427,13 +431,13 @@ def test_a_verdict_on_one_object_shifts_no_values(*, keeps_calls: bool) -> None:
     answered = [client.call(each, "all") for each in (blamed, other)]
 
     below = len(log.batches) if keeps_calls else 0
-    verdict = Verdict((blamed,), "it", "crashed", slot, 0, answered_below=below, keeps_calls=keeps_calls)
+    fault = FaultRecord((blamed,), "it", "crashed", slot, 0, answered_below=below, keeps_calls=keeps_calls)
     log.machines[0] = machine = new_machine()
     with SANDBOX:
         for batch in log.batches:
-            machine.apply_batch(machine.next_slot, batch, [verdict])
+            machine.apply_batch(machine.next_slot, batch, [fault])
     machine.take_applied()
-    log.decide(verdicts=[verdict])
+    log.decide(fault_records=[fault])
     client.ask(Resume(blamed))
     assert client.call(other, "all") == answered[1]
     assert client.call(blamed, "all") == (answered[0] if keeps_calls else answered[0][:1])

@@ -152,7 +152,7 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
     assert values
 
     chain = Chain(f"file://{tmp_path}/archive", "default")
-    last = chain.end().link
+    last = chain.end().manifest
     assert (last.owner.generation, last.owner.config.session_ttl_s, chain.read(1).members[0].port) == (7, 20, 14000)
     if path.name.startswith("format1-"):
         assert (last.age_s, last.stretches, last.founder, last.successor) == (0, (), "", None)
@@ -165,9 +165,9 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
 
     votes = read_votes(tmp_path / "acceptor-0")
     assert votes is not None
-    assert votes.manifest is not None
-    assert (votes.joined, votes.dropped_below, votes.manifest.generation) == ((VIEW,), header.slot, 7)
-    assert msgspec.msgpack.decode(votes.manifest.config, type=Config).session_ttl_s == 20
+    assert votes.metadata is not None
+    assert (votes.joined, votes.dropped_below, votes.metadata.generation) == ((VIEW,), header.slot, 7)
+    assert msgspec.msgpack.decode(votes.metadata.config, type=Config).session_ttl_s == 20
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
         assert tuple(each.pvalue.value for each in storage.load() if isinstance(each, Accepted)) == values
 
@@ -179,7 +179,7 @@ def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
     """It would execute the new votes by its own rules."""
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
-        assert storage.manifest is not None
+        assert storage.metadata is not None
     monkeypatch.setattr(files, "FILE_FORMAT", 1)
     with pytest.raises(files.OtherFormat):
         read_votes(tmp_path / "acceptor-0")

@@ -26,18 +26,18 @@ import msgspec
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import Contact, LinkKind, RunInfo, Successor
+from concoord_ray.archive.manifest import Contact, ManifestKind, RunInfo, Successor
 from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
 from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import Manifest
+from concoord_ray.disk.acceptor_storage import EnsembleMetadata
 from concoord_ray.disk.files import SnapshotFiles, write_file
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.code_versions import ship_by_value
-from concoord_ray.pickling.opaque_values import seal
+from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, ObjectInfo, encode_message
@@ -126,7 +126,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
 
 
 def _use_format_2(client: Client) -> None:
-    """Use what format 2 has added, as session 4: families, sealed values, lost grants, and more of the queues."""
+    """Use what format 2 has added, as session 4: families, opaque values, lost grants, and more of the queues."""
     for name, cls, args, method in (
         ("users", concoord.Lock, (), "acquire"),
         ("scores", concoord.Counter, (5,), "increment"),
@@ -135,7 +135,7 @@ def _use_format_2(client: Client) -> None:
         client.ask(of_key(result(client.ask(command)).object_id, 17, method))
     later = _create(client, "later", concoord.WorkQueue, visibility_timeout=600)
     for priority in (1, 3, 2):
-        client.call(later, "put", seal(Fraction(priority, 7)), priority=priority)
+        client.call(later, "put", make_opaque(Fraction(priority, 7)), priority=priority)
     client.call(later, "receive", detach=True)
     client.call(later, "stats")  # Snapshots keep the reply.
     client.call(_create(client, "paused", concoord.RateLimiter, 5), "pause", 600)
@@ -150,7 +150,7 @@ def _use_format_2(client: Client) -> None:
     client.log.pass_time(0.01)
     client.park(overdue, "receive", detach=True)
     full = _create(client, "full", concoord.Queue, 1)
-    client.call(full, "put", seal([app.Key(5), "x" * 1000]))
+    client.call(full, "put", make_opaque([app.Key(5), "x" * 1000]))
     assert client.send(keyed(full, "put", "next")) == []
 
 
@@ -183,10 +183,12 @@ def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> No
     members = (Contact(Member(Role.REPLICA, 0, 1), "192.0.2.1", 14000),)
     chain.claim(run, None, members, snapshot)
     claim = chain.read(1)
-    link = msgspec.structs.replace(claim.following(LinkKind.LOG, run, claim.wall_ns), next_slot=segment.next_slot)
-    link = chain.append(link.with_readings(readings_in(segment)), claim, segment).link
-    release = link.following(LinkKind.RELEASE, run, link.wall_ns)
-    chain.append(msgspec.structs.replace(release, age_s=60.0, successor=Successor("next", "guest", members)), link)
+    manifest = msgspec.structs.replace(
+        claim.following(ManifestKind.LOG, run, claim.wall_ns), next_slot=segment.next_slot
+    )
+    manifest = chain.append(manifest.with_readings(readings_in(segment)), claim, segment).manifest
+    release = manifest.following(ManifestKind.RELEASE, run, manifest.wall_ns)
+    chain.append(msgspec.structs.replace(release, age_s=60.0, successor=Successor("next", "guest", members)), manifest)
 
     snapshots = SnapshotFiles(folder / "replica-0", ensemble="here")
     snapshots.write(slot, snapshot)
@@ -194,9 +196,9 @@ def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> No
     snapshots.close()
 
     with opened(folder / "acceptor-0", ensemble="here") as storage:
-        manifest = Manifest("default", "here", bytes(32), msgspec.msgpack.encode(config), 7, VIEW, (), python)
+        metadata = EnsembleMetadata("default", "here", bytes(32), msgspec.msgpack.encode(config), 7, VIEW, (), python)
         votes = [accepted(each, batches[each]) for each in range(slot, len(batches))]
-        storage.append([manifest, *START, *votes, Truncated(slot, 0)])
+        storage.append([metadata, *START, *votes, Truncated(slot, 0)])
 
 
 def main() -> None:

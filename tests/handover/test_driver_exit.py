@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import LinkKind
+from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.handover import driver_exit
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import PATIENCE_S, until
@@ -103,7 +103,7 @@ def test_no_call_is_lost_whichever_cluster_ends(drivers: Drivers, tmp_path: Path
         until(lambda role=role: scripts.counts(role)[-1] > scripts.counts("owner")[-1] + 50)  # type: ignore[misc]
     scripts.end("client")
     scripts.end("heir")
-    assert scripts.chain.end().link.kind is LinkKind.RELEASE
+    assert scripts.chain.end().manifest.kind is ManifestKind.RELEASE
     scripts.start("next")
     scripts.end("next")
     assert scripts.counts() == list(range(1, len(scripts.counts()) + 1))
@@ -119,7 +119,7 @@ def test_a_driver_releases_an_archive_that_only_its_task_has_used(drivers: Drive
         ray.get(ray.remote(lambda: concoord.init(archive=url, replicas=1, acceptors=1) and None).remote())
     """
     drivers.run(source, connect=False, url=tmp_path.as_uri())
-    assert Chain(tmp_path.as_uri(), "default").end().link.kind is LinkKind.RELEASE
+    assert Chain(tmp_path.as_uri(), "default").end().manifest.kind is ManifestKind.RELEASE
 
 
 STEPS = ["_is_released", "await_archive", "detach", "stop"]
@@ -130,11 +130,11 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str
 ) -> None:
     parts = Mock(**{"_is_released.return_value": False, "is_worker.return_value": False})
-    for listing in (parts.attachments, parts.records.find_plans, parts.actors.alive_nodes):
+    for listing in (parts.connections, parts.records.find_plans, parts.actors.alive_nodes):
         listing.return_value = [Mock()]
     getattr(parts, step).side_effect = RuntimeError("a fault")
     of_ray = "actors", "has_started_gcs", "is_worker", "ray", "records", "worker_id"
-    for name in (*STEPS, *of_ray, "archiving", "attachments"):
+    for name in (*STEPS, *of_ray, "archiving", "connections"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
     driver_exit.leave()

@@ -15,7 +15,7 @@ import concoord_ray as concoord
 from concoord_ray.archive.join_requests import offer
 from concoord_ray.archive.manifest import Contact, Successor
 from concoord_ray.archive.ownership import DesiredState, Reason
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import archive_requests
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.config import Config
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.usefixtures("concoord_local")
 
 def seen() -> Observation:
     """Return the look of a cluster to which the test's process does not belong."""
-    return Observation(Observer("default", Config(archive="file:///unused")), Run(attachment_to("default").plan), 0.0)
+    return Observation(Observer("default", Config(archive="file:///unused")), Run(connection_to("default").plan), 0.0)
 
 
 @pytest.mark.parametrize(("listed", "may_hold"), [(1, True), (2, False)])
@@ -68,7 +68,7 @@ def test_a_shutdown_waits_for_a_guest_only_if_that_is_starting_and_something_is_
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_announced: bool, holds: bool, timeout_s: float, is_awaited: bool
 ) -> None:
     concoord.init()
-    plan = replace(attachment_to("default").plan, config=Config(archive=tmp_path.as_uri()))
+    plan = replace(connection_to("default").plan, config=Config(archive=tmp_path.as_uri()))
     bucket = archive_requests.chain_of(plan).bucket
     if is_announced:
         offer(bucket, plan.run_id, Successor("green"))

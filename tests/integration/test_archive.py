@@ -12,7 +12,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import LinkKind
+from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.cluster import archive_requests
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from tests.integration.conftest import MakeEnsemble
@@ -97,15 +97,15 @@ class Clusters:
     def note_count(self, driver: Driver) -> None:
         self._count = int(said(driver)[0])
 
-    def finish(self, driver: Driver, kind: LinkKind) -> None:
+    def finish(self, driver: Driver, kind: ManifestKind) -> None:
         """Let a script end normally, which leaves nothing to replay."""
         self.note_count(driver)
         driver.finish(_PATIENCE_S)
-        last = self.chain.end().link
+        last = self.chain.end().manifest
         assert last.kind is kind
         assert last.snapshot is not None
         assert last.snapshot.slot > 100
-        assert kind is not LinkKind.RELEASE or self.chain.state(last).values == ()
+        assert kind is not ManifestKind.RELEASE or self.chain.state(last).values == ()
 
 
 def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path) -> None:
@@ -122,15 +122,15 @@ def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path
         said(first)
         first.kill()
 
-        clusters.finish(clusters.start(f"{_LAST_CALLS}concoord.shutdown()", is_warned=True), LinkKind.RELEASE)
-        clusters.finish(clusters.start(f"{_LAST_CALLS}shutdown()", is_warned=False), LinkKind.RELEASE)
+        clusters.finish(clusters.start(f"{_LAST_CALLS}concoord.shutdown()", is_warned=True), ManifestKind.RELEASE)
+        clusters.finish(clusters.start(f"{_LAST_CALLS}shutdown()", is_warned=False), ManifestKind.RELEASE)
 
         # As in a RayJob: the driver ends, and then its cluster is deleted.
         head = drivers.start(f"{_RAY}say(context['address']); time.sleep(900)", connect=False, address="local")
-        clusters.finish(clusters.start(_LAST_CALLS, is_warned=False, address=said(head)[0]), LinkKind.LOG)
+        clusters.finish(clusters.start(_LAST_CALLS, is_warned=False, address=said(head)[0]), ManifestKind.LOG)
         head.kill()
 
-        clusters.finish(clusters.start(_LAST_CALLS, is_warned=True), LinkKind.RELEASE)  # The script just ends.
+        clusters.finish(clusters.start(_LAST_CALLS, is_warned=True), ManifestKind.RELEASE)  # The script just ends.
         clusters.start("", is_warned=False).finish(_PATIENCE_S)
 
 
@@ -191,7 +191,7 @@ def test_local_disks_win_only_while_the_archive_goes_on_from_them(
     assert add() == 6
     concoord.recover(name, source=tmp_path / "backup", force=True)
     concoord.shutdown(name)
-    last = Chain(settings["archive"], name).end().link
+    last = Chain(settings["archive"], name).end().manifest
     assert last.snapshot is not None
     piece = bucket / name / last.snapshot.key
     piece.write_bytes((whole := piece.read_bytes())[:-1] + b"?")

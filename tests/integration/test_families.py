@@ -11,7 +11,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import attachments
+from concoord_ray.caller.ensemble_connection import connections
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import kill, leader, paused
@@ -80,7 +80,7 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
 
     @ray.remote(max_calls=1)
     def in_new_process(family: Any) -> tuple[int, set[str]]:
-        return (family or counters())[0].increment(), {each.plan.name for each in attachments()} & {"one", "two"}
+        return (family or counters())[0].increment(), {each.plan.name for each in connections()} & {"one", "two"}
 
     first, _ = (own_ensemble(name, acceptors=1, replicas=1).status() for name in ("one", "two"))
     family = counters()

@@ -20,7 +20,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from tests.integration.waiting import until
 from tests.support.ray_private import is_actor_dead, is_in_object_store
 
@@ -392,6 +392,6 @@ def a_call_that_waits_while_its_object_is_killed(kind: Kind) -> Any:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.program.__name__)
 def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.ray_private.worker._HANDOVER_S", 0.0)
-    attachment_to(ensemble.name).needs_gateway.clear()  # As in a new driver.
+    connection_to(ensemble.name).needs_gateway.clear()  # As in a new driver.
     assert (case.program(ACTORS), case.program(REPLICATED)) == (case.of_actor, case.of_replicated)
     assert case.documented_as in (Path(__file__).parents[2] / "docs" / "from-ray.md").read_text()

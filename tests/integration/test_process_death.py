@@ -57,7 +57,7 @@ def test_a_killed_actor_loses_its_lock_and_its_place_in_the_queue(name: str) -> 
     class Worker:
         def hold(self, lock: Handle[Any]) -> int:
             lock.acquire()
-            lock.concoord_attachment().gateway()  # It may still be starting, and only then watches this process.
+            lock.concoord_connection().gateway()  # It may still be starting, and only then watches this process.
             return os.getpid()
 
         def wait(self, lock: Handle[Any]) -> None:

@@ -182,7 +182,7 @@ def test_a_newer_ray_is_reported_once_and_fails_no_probe(
 @pytest.mark.usefixtures("ensemble")
 def test_calls_work_without_the_private_names(change: Callable[[], None]) -> None:
     change()
-    detach("default")  # An attachment keeps what it has found out about Ray.
+    detach("default")  # A connection keeps what it has found out about Ray.
     try:
         lock, counter = concoord.Lock.remote(), concoord.Counter.remote()
         assert (counter.increment(), ray.get(counter.increment.remote(), timeout=60)) == (1, 2)

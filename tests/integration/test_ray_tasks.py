@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.proxy import Proxy
 from concoord_ray.client.calls import current_owner
@@ -210,7 +210,7 @@ def test_a_task_gives_its_cpu_back_in_every_way_to_wait(name: str) -> None:
 
     @ray.remote(num_cpus=ray.cluster_resources()["CPU"])
     def wait(queue: Any, first: Any, second: Any, values: Any) -> list[Any]:
-        client = attachment_to(name).client
+        client = connection_to(name).client
         until(lambda: queue.empty() and client._fast_path.connection())
         wake(lambda queue: queue.put("item"), queue)
         seen = [queue.get(timeout=WAIT_S)]

@@ -12,7 +12,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.disk.journal import JOURNAL_NAME
 from concoord_ray.disk.temp_storage import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble
@@ -91,7 +91,7 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     until(lambda: len(semaphore.inspect().waiting) == len(parked) and lock.inspect().awaiting_loss)
     for acceptor in await_all_alive(old.name).acceptors[:2]:
         kill_with_data(acceptor)
-    until(lambda: attachment_to(old.name).client.tracker.requests.leader is None)
+    until(lambda: connection_to(old.name).client.tracker.requests.leader is None)
     unsent = [counter.increment.remote() for _ in range(10)]
     read = counter.getvalue.remote()
     assert ray.wait([*parked, lost, *unsent, read], timeout=2.0)[0] == []

@@ -20,7 +20,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.caller.ensemble_connection import Attachment
+from concoord_ray.caller.ensemble_connection import EnsembleConnection
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
 
@@ -224,16 +224,16 @@ def test_a_ref_that_is_made_during_a_shutdown_ends_with_our_error(
     own_ensemble: MakeEnsemble, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     semaphore = concoord.Semaphore.options(ensemble=own_ensemble("replaced", **SMALL).name).remote(0)
-    find_gateway, has_found = Attachment.gateway, threading.Event()
+    find_gateway, has_found = EnsembleConnection.gateway, threading.Event()
 
-    def find_gateway_and_stall(attachment: Attachment) -> Any:
-        gateway = find_gateway(attachment)
+    def find_gateway_and_stall(connection: EnsembleConnection) -> Any:
+        gateway = find_gateway(connection)
         has_found.set()
-        until(lambda: attachment.client.is_closed)
+        until(lambda: connection.client.is_closed)
         time.sleep(0.5)  # A shutdown that does not wait for this call has killed the gateway by then.
         return gateway
 
-    monkeypatch.setattr(Attachment, "gateway", find_gateway_and_stall)
+    monkeypatch.setattr(EnsembleConnection, "gateway", find_gateway_and_stall)
     with ThreadPoolExecutor(1) as thread:
         made = thread.submit(semaphore.acquire.remote)
         assert has_found.wait(PATIENCE_S)

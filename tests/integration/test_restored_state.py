@@ -11,7 +11,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from concoord_ray.protocol.commands import Flush
 from tests.integration.conftest import MakeEnsemble
@@ -159,7 +159,7 @@ Turns = concoord.replicated(TurnsState)
 
 def truncated_below(name: str) -> int:
     """Return the slot below which the leader has truncated the log, as far as the acceptors know."""
-    plan = attachment_to(name).plan
+    plan = connection_to(name).plan
     reports = actors.describe(plan, actors.members_of(plan)).reports
     return max((report.dropped_below for report in reports.values()), default=0)
 
@@ -173,7 +173,7 @@ def test_an_object_that_cannot_be_pickled_is_quarantined_and_the_others_are_save
     large = concoord.Map.options(name="large", ensemble=name).remote({"a": bytes(2 << 20)})
     assert [turns.give() for _ in range(100)][-1] == 100
     turns.spoil()
-    spoilt_below = attachment_to(name).client.call(Flush())
+    spoilt_below = connection_to(name).client.call(Flush())
     concoord.backup(tmp_path / "backup", name)
     (found,) = until(lambda: concoord.status(name).quarantined)
     assert "TurnsState, object 1 called 'turns': self.turns['next'] (generator)" in found.cause

@@ -84,7 +84,7 @@ class Reader:
         assert replica.incarnation is not None
         assert replica.address is not None
         self._member = Member(Role.REPLICA, replica.index, replica.incarnation)
-        plan = counter.concoord_attachment().plan
+        plan = counter.concoord_connection().plan
         self._object_id = counter.concoord_info().object_id
         self._floors: dict[int, int] = {}
         self._refused = 0

@@ -13,7 +13,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
@@ -88,7 +88,7 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     lock.release()
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(slow.sleep, 9.0)
-        until(lambda: attachment_to(sleeping).client.tracker.requests.in_the_way == "SleeperState.sleep")
+        until(lambda: connection_to(sleeping).client.tracker.requests.in_the_way == "SleeperState.sleep")
         own = [functools.partial(path, lock.acquire, True, LIMIT_S) for path in PATHS]
         ends = outcomes_of([*own, *limited(slow.count), *limited(lock.acquire), *limited(slow.get)])
         call.result(60)
@@ -154,7 +154,7 @@ def test_calls_end_at_their_timeout_without_a_majority(own_ensemble: MakeEnsembl
     for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
         assert isinstance(error, (concoord.CallTimeout, concoord.OutcomeUnknown)), error
         assert took_s < LIMIT_S + 3.0 + SLACK_S
-    until(lambda: "majority of its acceptors" in attachment_to(name).client.tracker.requests.absence().reason)
+    until(lambda: "majority of its acceptors" in connection_to(name).client.tracker.requests.absence().reason)
     for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
         assert isinstance(error, concoord.CallTimeout), error
         assert "majority of its acceptors" in str(error)

@@ -13,7 +13,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import LinkKind
+from concoord_ray.archive.manifest import ManifestKind
 from tests.integration import sides
 from tests.integration.machines import with_descendants
 from tests.integration.sides import Outcome, Side
@@ -95,7 +95,7 @@ def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, 
     assert blue(sides.has_members) is False
     blue(sides.hold, "of the client")
     assert "Still held: of the client by" in green(sides.drain, 3)
-    assert Chain((tmp_path / "archive").as_uri(), "default").end().link.kind is LinkKind.RELEASE
+    assert Chain((tmp_path / "archive").as_uri(), "default").end().manifest.kind is ManifestKind.RELEASE
     green(sides.undo_drain)
     until(lambda: green(sides.is_owner), sides.PATIENCE_S)
     blue(sides.let_go, "of the client")
@@ -140,4 +140,4 @@ def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Sid
 
     green(concoord.shutdown)
     blue(concoord.shutdown)  # It may be in the middle of its takeover.
-    assert chain.end().link.kind is LinkKind.RELEASE
+    assert chain.end().manifest.kind is ManifestKind.RELEASE

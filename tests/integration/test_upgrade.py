@@ -152,7 +152,7 @@ def test_stored_handles_stay_alive_or_are_refused() -> None:
     table: Any = concoord.Map.remote()
     table.set("c", concoord.Counter.remote())
     witness = cast("Any", concoord.Counter.remote()).concoord_reference()[1]
-    client = table.concoord_attachment().client
+    client = table.concoord_connection().client
 
     def are_handles_dropped() -> bool:
         return client.submit(Lookup("", witness), readonly=True).exception(60) is not None

@@ -13,7 +13,16 @@ from concoord_ray.machine import quarantine_modes
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Counter, Lock, Map, WorkQueue
 from concoord_ray.pickling.values import MissingCode
-from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Construct, Delete, EndTask, FaultKind, Verdict
+from concoord_ray.protocol.commands import (
+    Batch,
+    Cancel,
+    CloseSession,
+    Construct,
+    Delete,
+    EndTask,
+    FaultKind,
+    FaultRecord,
+)
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import split_header
 from concoord_ray.store import group_data
@@ -217,9 +226,11 @@ def test_a_snapshot_omits_a_blamed_group_only_if_it_would_have_to_run_its_code()
     blamed, _, deleted = (client.create(Counter) for _ in range(3))
     client.ask(Delete(deleted))
     log.freeze(blamed)
-    verdicts = [Verdict((each,), "__getstate__", "hung", kind=FaultKind.PICKLING) for each in (blamed, deleted)]
-    gaps = [split_header(machine.save(omit=verdicts).data)[0].gaps for machine in log.machines]
-    assert gaps == [(str(verdicts[0]),), ()]
+    fault_records = [
+        FaultRecord((each,), "__getstate__", "hung", kind=FaultKind.PICKLING) for each in (blamed, deleted)
+    ]
+    gaps = [split_header(machine.save(omit=fault_records).data)[0].gaps for machine in log.machines]
+    assert gaps == [(str(fault_records[0]),), ()]
 
 
 def test_a_group_that_cannot_be_unpickled_for_a_while_is_saved_whole(load: Load, tmp_path: Path) -> None:

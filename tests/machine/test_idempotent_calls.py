@@ -24,8 +24,8 @@ from concoord_ray.protocol.commands import (
     Cancel,
     CloseSession,
     Delete,
+    FaultRecord,
     Resume,
-    Verdict,
 )
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.store.object_table import refuse, value
@@ -334,9 +334,9 @@ def test_a_call_that_a_quarantine_has_kept_brings_its_key_when_it_is_replayed() 
     client = log.open()
     counter, machine = client.create(Counter), log.machines[0]
     call, slot = keyed("a", counter, "increment"), machine.next_slot
-    verdict = Verdict((counter,), "increment", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
-    machine.apply_batch(slot, Batch(log.time_ns, log.time_ns, (client.entry(call),)), [verdict])
-    machine.apply_batch(slot + 1, Batch(log.time_ns, log.time_ns, (), verdicts=(verdict,)))
+    fault = FaultRecord((counter,), "increment", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
+    machine.apply_batch(slot, Batch(log.time_ns, log.time_ns, (client.entry(call),)), [fault])
+    machine.apply_batch(slot + 1, Batch(log.time_ns, log.time_ns, (), fault_records=(fault,)))
     later = client.entry(Resume(counter)), client.entry(call), client.entry(calling(counter, "increment"))
     machine.apply_batch(slot + 2, Batch(log.time_ns, log.time_ns, later))
     assert list(map(result, machine.take_applied().replies[-2:])) == [1, 2]

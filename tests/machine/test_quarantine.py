@@ -1,4 +1,4 @@
-"""The reach of a verdict, and the end of a quarantine. The verdicts are made up here, so no code has to crash."""
+"""The reach of a fault record, and the end of a quarantine. The faults are made up, so no code has to crash."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from concoord_ray.protocol.commands import (
     DiscardCalls,
     Entry,
     FaultKind,
+    FaultRecord,
     Resume,
-    Verdict,
     decode_batch,
     encode_message,
 )
@@ -38,34 +38,34 @@ BOTH_KINDS = pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], 
 
 class JudgedLog(AlwaysRestoredLog):
     def blame(self, object_id: int, *entries: Entry, method: str = "it", **more: Any) -> list[Reply]:
-        """Decide a slot with a verdict on its first entry, or on its timers if it has none."""
-        verdict = Verdict((object_id,), method, "crashed", len(self.batches), 0 if entries else -1, **more)
+        """Decide a slot with a fault record about its first entry, or on its timers if it has none."""
+        fault = FaultRecord((object_id,), method, "crashed", len(self.batches), 0 if entries else -1, **more)
         self.restore()
-        return self._carry(verdict, entries)
+        return self._carry(fault, entries)
 
     def replay_with_fault(
-        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None, *others: Verdict
+        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None, *others: FaultRecord
     ) -> None:
-        """Execute the log again, or its part after a snapshot, with a verdict that keeps calls from this slot on."""
+        """Execute the log again, or its part after a snapshot, with a fault that keeps calls from this slot on."""
         below = len(self.batches)
         entry = 0 if saved is None else -1
-        verdict = Verdict((object_id,), "it", "crashed", slot, entry, kind, answered_below=below, keeps_calls=True)
+        fault = FaultRecord((object_id,), "it", "crashed", slot, entry, kind, answered_below=below, keeps_calls=True)
         self.machines = [StateMachine("here"), StateMachine("here")]
         for machine in self.machines:
             if saved is not None:
                 machine.restore(saved)
             for batch in self.batches[machine.next_slot :]:
-                machine.apply_batch(machine.next_slot, decode_batch(batch), [verdict, *others])
+                machine.apply_batch(machine.next_slot, decode_batch(batch), [fault, *others])
             machine.take_applied()
-        self._carry(verdict, ())
+        self._carry(fault, ())
 
     def quarantined(self) -> set[int]:
         return {each.object_id for each in self.machines[1].quarantined}
 
-    def _carry(self, verdict: Verdict, entries: tuple[Entry, ...]) -> list[Reply]:
-        batch = Batch(self.time_ns, self.time_ns, entries, verdicts=(verdict,))
+    def _carry(self, fault: FaultRecord, entries: tuple[Entry, ...]) -> list[Reply]:
+        batch = Batch(self.time_ns, self.time_ns, entries, fault_records=(fault,))
         for machine in self.machines:
-            machine.apply_batch(len(self.batches), batch, [verdict])
+            machine.apply_batch(len(self.batches), batch, [fault])
         self.batches.append(encode_message(batch))
         first, second = (machine.take_applied().replies for machine in self.machines)
         assert comparable(first) == comparable(second)
@@ -261,13 +261,13 @@ def test_a_wait_that_a_quarantine_has_ended_does_not_release_the_lock_of_another
 def test_a_second_fault_in_the_entry_of_a_refused_upgrade_quarantines(log: JudgedLog, client: Client) -> None:
     """The entry's acknowledgements are executed even so, and may run a guard."""
     bad, machine = client.create(Worker), log.machines[0]
-    verdicts = (Verdict((bad,), "a guard", "crashed", machine.next_slot, 0),) * 2
-    machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(upgrading(bad, Fixed)),)), verdicts)
+    fault_records = (FaultRecord((bad,), "a guard", "crashed", machine.next_slot, 0),) * 2
+    machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(upgrading(bad, Fixed)),)), fault_records)
     assert len(machine.quarantined) == 1
 
 
 @pytest.mark.parametrize("extra", [b"", b"\x91" * 100_000 + b"\x00"], ids=["cut short", "nested too deeply"])
-def test_a_verdict_on_an_entry_that_cannot_be_decoded_still_quarantines(
+def test_a_fault_record_on_an_entry_that_cannot_be_decoded_still_quarantines(
     log: JudgedLog, client: Client, extra: bytes
 ) -> None:
     """The fault was in a guard that the entry's acknowledgements have run."""
@@ -301,11 +301,11 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
-def test_a_call_that_another_verdict_has_skipped_is_not_replayed(log: JudgedLog, client: Client) -> None:
+def test_a_call_that_another_fault_record_has_skipped_is_not_replayed(log: JudgedLog, client: Client) -> None:
     bad, slot = client.create(Worker), len(log.batches)
     for amount in (1, 2):
         client.call(bad, "add", amount)
-    skipping = Verdict((bad,), "add", "crashed", slot + 1, 0, answered_below=len(log.batches))
+    skipping = FaultRecord((bad,), "add", "crashed", slot + 1, 0, answered_below=len(log.batches))
     log.replay_with_fault(bad, slot, FaultKind.OTHER, None, skipping)
     client.ask(Resume(bad))
     assert client.call(bad, "add", 0) == 1
@@ -332,7 +332,7 @@ def test_objects_that_kept_calls_have_joined_resume_together_as_if_nothing_had_f
 
 @pytest.mark.parametrize("fate", ["executed", "refused", "kept"])
 def test_a_creation_uses_up_its_id_whatever_becomes_of_it(log: JudgedLog, client: Client, fate: str) -> None:
-    """Otherwise the verdict on the constructor would name the next object too."""
+    """Otherwise the fault record about the constructor would name the next object too."""
     faulty, slot = client.create(Worker) + 1, len(log.batches)
     if fate == "refused":
         (reply,) = log.blame(faulty, client.entry(creation(Worker)), kind=FaultKind.CONSTRUCTOR)
@@ -473,14 +473,14 @@ class Reader(Worker):
     def read(self, rows: Any) -> None: ...
 
 
-def spoil(log: JudgedLog, client: Client, object_id: int, method: str) -> Verdict:
+def spoil(log: JudgedLog, client: Client, object_id: int, method: str) -> FaultRecord:
     """Call a method that stores a generator, and freeze its group. The second machine is then restored with a gap."""
     first = log.machines[0]
     log.machines[1] = StateMachine("here")
     first.apply_batch(first.next_slot, Batch(0, 0, (client.entry(calling(object_id, method)),)))
     (fault,) = first.save().faults
-    verdict = replace(fault, slot=first.next_slot)
-    first.apply_batch(first.next_slot, Batch(0, 0, (), verdicts=(verdict,)), [verdict])
+    record = replace(fault, slot=first.next_slot)
+    first.apply_batch(first.next_slot, Batch(0, 0, (), fault_records=(record,)), [record])
     first.take_applied()
     log.batches += [b"", b""]
     return fault

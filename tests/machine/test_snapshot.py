@@ -37,9 +37,9 @@ def test_restored_values_have_the_classes_that_methods_use() -> None:
     for _ in range(3):
         log.restore()
         for each in (one, other):
-            verdict = client.call(each, "judge")
-            assert "False" not in verdict
-            assert "'opened': 2" in verdict
+            fault = client.call(each, "judge")
+            assert "False" not in fault
+            assert "'opened': 2" in fault
         client.call(one, "stock", "b")
         again = error(client.ask(calling(one, "fail_again")))
         assert isinstance(again, shop.OutOfStock)
@@ -156,9 +156,9 @@ def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_pat
         data, some = run_in_new_process(tmp_path, hash_seed, data, log.batches[begin:end])
         replies += comparable(some)
     assert replies == expected
-    verdicts = [outcome for _, _, outcome in replies if "'self': True" in outcome]
-    assert len(verdicts) == 2
-    assert "False" not in "".join(verdicts)
+    fault_records = [outcome for _, _, outcome in replies if "'self': True" in outcome]
+    assert len(fault_records) == 2
+    assert "False" not in "".join(fault_records)
 
 
 # Calls and sessions.

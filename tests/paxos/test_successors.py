@@ -75,8 +75,8 @@ def test_moves_and_hand_overs_amid_cuts_count_each_call_once(seed: int) -> None:
     for turn in range(40):
         calls.append(client.submit(calling(counter, "increment")))
         if turn % 8 == 0:
-            newest[position := rng.randrange(3)] += 100
-            start(cluster, newest[position])
+            newest[ordinal := rng.randrange(3)] += 100
+            start(cluster, newest[ordinal])
         members = [*cluster.acceptors, *(node.me for node in cluster.nodes.values())]
         cluster.cut = {frozenset(rng.sample(members, 2)) for _ in range(rng.randrange(12))}
         rng.choice(list(cluster.nodes.values())).service.replica.hand_over(rng.choice(newest), cluster.now_s)

@@ -123,7 +123,7 @@ def test_a_priority_queue_opens_a_payload_only_on_a_tie(library: Any) -> None:
     assert queue.get_many(4) == [(1, thing(8)), (2, thing(6)), (2, thing(7)), (3, thing(9))]
 
 
-def test_the_value_of_a_ref_is_sealed_unless_it_is_a_key_too(library: Any) -> None:
+def test_the_value_of_a_ref_is_opaque_unless_it_is_a_key_too(library: Any) -> None:
     source, table = concoord.AtomicReference.remote(library.Thing(1)), concoord.Map.remote()
     ray.get(table.set.remote("a", source.get.remote()))
     assert (table["a"], library.opened_on_replicas) == (library.Thing(1), [])
@@ -263,7 +263,7 @@ def test_only_the_job_that_cannot_be_unpickled_fails(library: Any, kind: Any, ca
 
 def test_a_failed_import_says_on_which_side(library: Any, monkeypatch: pytest.MonkeyPatch, client: Client) -> None:
     table = client.create(objects.Map)
-    thing = opaque_values.seal(library.Thing(1))
+    thing = opaque_values.make_opaque(library.Thing(1))
     with monkeypatch.context() as patch:
         patch.delitem(sys.modules, "a_library")
         client.call(table, "set", "a", thing)
@@ -278,32 +278,32 @@ def test_a_failed_import_says_on_which_side(library: Any, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("name", ["Key", "Slotted", "Pair", "Plain"])
-def test_a_later_release_reads_and_compares_what_an_earlier_one_has_sealed(
+def test_a_later_release_reads_and_compares_what_an_earlier_one_has_opaque(
     client: Client, load: Load, name: str
 ) -> None:
-    table = client.create(objects.Map, {"a": opaque_values.seal(getattr(load(FIRST), name)(1))})
+    table = client.create(objects.Map, {"a": opaque_values.make_opaque(getattr(load(FIRST), name)(1))})
     new = getattr(load(SECOND), name)(1)
     assert type(client.call(table, "get", "a")) is type(new)
-    assert result(client.read(table, "contains_value", opaque_values.seal(new))) is True
+    assert result(client.read(table, "contains_value", opaque_values.make_opaque(new))) is True
     assert result(client.read(table, "contains_value", new)) is True
     assert client.call(table, "replace_if_same", "a", new, 2) is True
 
 
 @pytest.mark.parametrize("name", ["Key", "Slotted", "Pair"])
-def test_an_upgrade_reaches_sealed_values(client: Client, load: Load, name: str) -> None:
-    cell = client.create(objects.AtomicReference, opaque_values.seal([getattr(load(FIRST), name)(1)]))
+def test_an_upgrade_reaches_opaque_values(client: Client, load: Load, name: str) -> None:
+    cell = client.create(objects.AtomicReference, opaque_values.make_opaque([getattr(load(FIRST), name)(1)]))
     client.upgrade(cell, objects.AtomicReference, None, getattr(load(WIDER), name))
     assert client.call(cell, "apply", lambda keys: keys[0].zone) == 0
 
 
-def test_an_upgrade_that_would_mix_up_sealed_values_is_refused(client: Client, load: Load) -> None:
-    cell = client.create(objects.AtomicReference, opaque_values.seal(load(WIDER).Pair(1, 2)))
+def test_an_upgrade_that_would_mix_up_opaque_values_is_refused(client: Client, load: Load) -> None:
+    cell = client.create(objects.AtomicReference, opaque_values.make_opaque(load(WIDER).Pair(1, 2)))
     with pytest.raises(AssertionError, match="mixed up"):
         client.upgrade(cell, objects.AtomicReference, None, load(FIRST).Pair)
 
 
 def test_migrate_gets_real_values(client: Client) -> None:
-    table = client.create(objects.Map, {"a": opaque_values.seal(Job(1))})
+    table = client.create(objects.Map, {"a": opaque_values.make_opaque(Job(1))})
     client.upgrade(table, objects.Map, lambda copy: copy["a"].notes.append("migrated"), force=True)
     assert client.call(table, "get", "a") == Job(1, ["migrated"])
 
@@ -312,7 +312,7 @@ def test_code_of_another_python_is_not_run(client: Client, load: Load, monkeypat
     module = load(FIRST)
     with monkeypatch.context() as patch:
         patch.setattr(opaque_values, "PYTHON", (3, 0))
-        key, function = opaque_values.seal(module.Key(1)), opaque_values.seal(lambda: 1)
+        key, function = opaque_values.make_opaque(module.Key(1)), opaque_values.make_opaque(lambda: 1)
     assert opaque_values.decode_result(values.encode(key), lambda *_: None) == module.Key(1)
     load("")
     for value in (key, function):
@@ -323,11 +323,11 @@ def test_code_of_another_python_is_not_run(client: Client, load: Load, monkeypat
 # Parts.
 
 
-def test_a_handle_in_a_sealed_value_keeps_its_object_alive() -> None:
+def test_a_handle_in_a_opaque_value_keeps_its_object_alive() -> None:
     client = _Log().open()
     table = client.create(objects.Map)
     for key in ("kept", *["replaced"] * 3 * FIRST_SEARCH):
-        client.call(table, "set", key, opaque_values.seal(Job(Handle(nameless(client, objects.Counter)))))
+        client.call(table, "set", key, opaque_values.make_opaque(Job(Handle(nameless(client, objects.Counter)))))
         drop_handles(client)
         client.send(Acknowledge(), (1, client.seq))
     job = values.decode(client.ask(calling(table, "get", "kept")).payload, lambda _, info: info.object_id)
@@ -341,7 +341,7 @@ def test_the_code_of_a_class_is_stored_once(client: Client) -> None:
     queue = client.create(objects.Queue)
     sizes = []
     for n in range(3):
-        client.call(queue, "put_nowait", opaque_values.seal(Job(n)))
+        client.call(queue, "put_nowait", opaque_values.make_opaque(Job(n)))
         client.send(Acknowledge(), (1, client.seq))
         sizes.append(len(client.log.machines[1].snapshot()))
     assert sizes[2] - sizes[1] < len(values.encode_class(Job)) / 5
@@ -361,10 +361,12 @@ def peak_bytes() -> Iterator[Callable[[Callable[[], object]], int]]:
     tracemalloc.stop()
 
 
-def test_sealing_adds_no_copy_of_an_array(peak_bytes: Callable[[Callable[[], object]], int]) -> None:
+def test_an_opaque_value_adds_no_copy_of_an_array(peak_bytes: Callable[[Callable[[], object]], int]) -> None:
     array = np.ones(1 << 20)
-    data = values.encode(opaque_values.seal(array))
-    assert peak_bytes(lambda: values.encode(opaque_values.seal(array))) < 1.1 * peak_bytes(lambda: values.encode(array))
+    data = values.encode(opaque_values.make_opaque(array))
+    assert peak_bytes(lambda: values.encode(opaque_values.make_opaque(array))) < 1.1 * peak_bytes(
+        lambda: values.encode(array)
+    )
     assert peak_bytes(lambda: opaque_values.decode_result(data, lambda *_: None)) < 1.1 * array.nbytes
 
 

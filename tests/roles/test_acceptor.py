@@ -1,4 +1,4 @@
-"""A durable acceptor answers only once its disk has the manifest, from which the ensemble can be restarted."""
+"""A durable acceptor answers only once its disk has the metadata, from which the ensemble can be restarted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from concoord_ray.disk.acceptor_storage import DurableStorage, read_votes
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, View
-from concoord_ray.roles.acceptor import AcceptorRole, manifest_of
+from concoord_ray.roles.acceptor import AcceptorRole, metadata_of
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
 from concoord_ray.roles.wire import decode
 from tests.support.roles import LEADER, boot
@@ -34,7 +34,7 @@ class Undecided:
 
 
 def view_of(role: AcceptorRole) -> View:
-    return View(0, (role.participant.me,), (0,))
+    return View(0, (role.messenger.me,), (0,))
 
 
 async def until(condition: Any) -> None:
@@ -45,7 +45,7 @@ async def until(condition: Any) -> None:
     raise AssertionError("it has not come about")
 
 
-async def check_it_answers_after_the_manifest(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
+async def check_it_answers_after_the_metadata(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
     discovery = Undecided()
     role = AcceptorRole(it, PLACE, discovery)
     view = view_of(role)
@@ -55,10 +55,10 @@ async def check_it_answers_after_the_manifest(it: Boot, monkeypatch: pytest.Monk
         if to == LEADER:
             votes = read_votes(it.data_directory())
             assert votes is not None
-            assert votes.manifest == manifest_of(it, view)
+            assert votes.metadata == metadata_of(it, view)
             sent.append(payload)
 
-    monkeypatch.setattr(role.participant.peers, "send", send)
+    monkeypatch.setattr(role.messenger.peers, "send", send)
     await role.start()
     asking = P1a(view, Ballot(1, 0, 1), 0)
     role.receive(LEADER, [asking])
@@ -72,11 +72,11 @@ async def check_it_answers_after_the_manifest(it: Boot, monkeypatch: pytest.Monk
     await role.stop()
 
 
-def test_an_acceptor_answers_no_p1a_before_it_has_a_manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    asyncio.run(check_it_answers_after_the_manifest(boot(Role.ACCEPTOR, storage=str(tmp_path)), monkeypatch))
+def test_an_acceptor_answers_no_p1a_before_it_has_metadata(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    asyncio.run(check_it_answers_after_the_metadata(boot(Role.ACCEPTOR, storage=str(tmp_path)), monkeypatch))
 
 
-def test_an_acceptor_with_a_view_first_writes_a_missing_manifest(
+def test_an_acceptor_with_a_view_first_writes_a_missing_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     it = boot(Role.ACCEPTOR, storage=str(tmp_path))
@@ -85,7 +85,7 @@ def test_an_acceptor_with_a_view_first_writes_a_missing_manifest(
     )
     before.append([Joined(View(0, (Member(Role.ACCEPTOR, it.index, 7),), (0,)))])
     before.close()
-    asyncio.run(check_it_answers_after_the_manifest(it, monkeypatch))
+    asyncio.run(check_it_answers_after_the_metadata(it, monkeypatch))
 
 
 def test_an_acceptor_first_writes_the_settings_that_a_restart_has_changed(
@@ -93,22 +93,22 @@ def test_an_acceptor_first_writes_the_settings_that_a_restart_has_changed(
 ) -> None:
     for archive in ("", "s3://added"):
         it = boot(Role.ACCEPTOR, storage=str(tmp_path), archive=archive)
-        asyncio.run(check_it_answers_after_the_manifest(it, monkeypatch))
+        asyncio.run(check_it_answers_after_the_metadata(it, monkeypatch))
 
 
 async def check_it_answers_without_discovery(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
     role = AcceptorRole(it, PLACE, Undecided())
     sent: list[Member] = []
-    monkeypatch.setattr(role.participant.peers, "send", lambda to, _, **__: sent.append(to))
+    monkeypatch.setattr(role.messenger.peers, "send", lambda to, _, **__: sent.append(to))
     await role.start()
     role.receive(LEADER, [P1a(view_of(role), Ballot(1, 0, 1), 0)])
     await until(lambda: LEADER in sent)
     await role.stop()
 
 
-def test_a_restarted_acceptor_with_a_manifest_answers_without_discovery(
+def test_a_restarted_acceptor_with_metadata_answers_without_discovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     it = boot(Role.ACCEPTOR, storage=str(tmp_path))
-    asyncio.run(check_it_answers_after_the_manifest(it, monkeypatch))
+    asyncio.run(check_it_answers_after_the_metadata(it, monkeypatch))
     asyncio.run(check_it_answers_without_discovery(it, monkeypatch))

@@ -26,13 +26,13 @@ QUICK: dict[str, Any] = {"snapshot_log_bytes": 1000, "truncate_slots": 5, "heart
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_all_members_restart_with_their_data(is_removed: bool) -> None:
     with members(acceptors=3, replicas=2, snapshot_log_bytes=1000, truncate_slots=5, disk_retry_s=0.05) as here:
-        increment, scratch = calling(here.create(Counter).object_id, "increment"), Path(here.scratch.name)
+        increment, temp_dir = calling(here.create(Counter).object_id, "increment"), Path(here.temp_dir.name)
         for _ in range(100):
             here.client.call(increment)
         until(lambda: any(report.dropped_below for report in here.directory().members))
         if is_removed:
-            shutil.rmtree(next(scratch.iterdir()).rename(scratch / "removed"), ignore_errors=True)
-            until(lambda: len([*scratch.glob("*/*/tail"), *scratch.glob("*/*/snapshot-*[0-9]")]) == 5)
+            shutil.rmtree(next(temp_dir.iterdir()).rename(temp_dir / "removed"), ignore_errors=True)
+            until(lambda: len([*temp_dir.glob("*/*/tail"), *temp_dir.glob("*/*/snapshot-*[0-9]")]) == 5)
         restart_all(here)
         assert here.client.call(increment) == 101
         assert not any(report.data_fault for report in here.directory().members)
@@ -98,16 +98,16 @@ def has_enough_snapshots(here: Members) -> bool:
 
 def test_an_acceptor_that_lost_its_journal_does_not_find_its_incarnation_in_another_directory() -> None:
     with members() as here:
-        first = here.boot(Role.ACCEPTOR, 1).data_directory(here.scratch.name)
+        first = here.boot(Role.ACCEPTOR, 1).data_directory(here.temp_dir.name)
         second = first.with_name(f"{first.name}.2")
         for empty in (first, second):
             empty.mkdir()
         here.start(Role.ACCEPTOR, 1)
-        before = here.roles[Role.ACCEPTOR, 1].participant.me
+        before = here.roles[Role.ACCEPTOR, 1].messenger.me
         here.stop(Role.ACCEPTOR, 1)
         shutil.rmtree(second)  # The later directory was the one in use.
         here.start(Role.ACCEPTOR, 1)
-        assert here.roles[Role.ACCEPTOR, 1].participant.me != before
+        assert here.roles[Role.ACCEPTOR, 1].messenger.me != before
 
 
 class Spoiled:
@@ -123,7 +123,7 @@ def test_lost_acceptors_are_replaced_again_and_again_although_an_object_cannot_b
         here.client.call(calling(spoiled, "spoil"))
         for index in range(3):
             here.stop(Role.ACCEPTOR, index)
-            shutil.rmtree(here.boot(Role.ACCEPTOR, index).data_directory(here.scratch.name))
+            shutil.rmtree(here.boot(Role.ACCEPTOR, index).data_directory(here.temp_dir.name))
             here.start(Role.ACCEPTOR, index)
             until(partial(votes, here, index))
             assert here.client.call(increment) == index + 1
@@ -132,4 +132,4 @@ def test_lost_acceptors_are_replaced_again_and_again_although_an_object_cannot_b
 
 def votes(here: Members, index: int) -> bool:
     """Return whether an acceptor has joined a view."""
-    return here.roles[Role.ACCEPTOR, index].participant.own_report().view is not None
+    return here.roles[Role.ACCEPTOR, index].messenger.own_report().view is not None

@@ -23,7 +23,7 @@ from concoord_ray.archive import upload_policy
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.listing import list_archives
-from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo
+from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.archive.ownership import DesiredState, Reason
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.cluster.archive_requests import best_report
@@ -57,8 +57,8 @@ class Archived:
     def flush(self, timeout_s: float = PATIENCE_S) -> None:
         await_archive(self.ensemble.client, timeout_s)
 
-    def last(self) -> ChainLink:
-        return self.chain.end().link
+    def last(self) -> Manifest:
+        return self.chain.end().manifest
 
     def count_in(self, saved: SavedState) -> int:
         machine = StateMachine(saved.ensemble)
@@ -209,15 +209,15 @@ def test_a_late_upload_of_the_same_slot_replaces_no_snapshot(archived: Archived)
 
 
 def delete(archived: Archived, piece: str) -> None:
-    """Delete a folder of the archive, or one link that a restore needs."""
+    """Delete a folder of the archive, or one manifest that a restore needs."""
     with archived.ensemble.paused():
-        if piece == "one link":
-            archived.chain.bucket.delete([key_of(archived.last().first_link)])
+        if piece == "one manifest":
+            archived.chain.bucket.delete([key_of(archived.last().first_manifest)])
         else:  # A write that is under way may have a file open.
             (archived.directory / archived.ensemble.name / piece).rename(archived.directory / "deleted")
 
 
-@pytest.mark.parametrize("piece", ["snapshots", "log", "one link", ""])
+@pytest.mark.parametrize("piece", ["snapshots", "log", "one manifest", ""])
 def test_a_flush_returns_only_when_what_was_deleted_is_written_again(archived: Archived, piece: str) -> None:
     archived.await_report(lambda report: report.snapshot_slot > 0)
     archived.add(3)
@@ -228,12 +228,12 @@ def test_a_flush_returns_only_when_what_was_deleted_is_written_again(archived: A
     assert archived.count() == 3
 
 
-def test_a_deleted_link_is_noticed_without_a_flush(archived: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_deleted_manifest_is_noticed_without_a_flush(archived: Archived, monkeypatch: pytest.MonkeyPatch) -> None:
     archived.add(3)
     named = archived.await_report(lambda report: report.snapshot_slot > 0).snapshot_slot
     archived.flush()
     archived.flush()
-    delete(archived, "one link")
+    delete(archived, "one manifest")
     assert list_archives(archived.ensemble.config.archive)[0].faults
     monkeypatch.setattr(upload_policy, "_CHECK_INTERVAL_S", 0.02)
     archived.await_report(lambda report: report.snapshot_slot > named)
@@ -271,7 +271,7 @@ def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archi
 
     archived.ensemble._run(end())
     archived.await_report(lambda report: report.is_released)
-    assert archived.last().kind is LinkKind.RELEASE
+    assert archived.last().kind is ManifestKind.RELEASE
     assert (archived.count(), archived.chain.state(archived.last()).values) == (10, ())
 
 

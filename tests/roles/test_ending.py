@@ -16,9 +16,9 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.messages import Leading
-from concoord_ray.roles import participant as nodes
+from concoord_ray.roles import messaging
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messaging import FailStop, Participant
+from concoord_ray.roles.messaging import FailStop, Messenger
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot, process_info
@@ -35,7 +35,7 @@ class Bug(Exception):
 
 
 class Fragile:
-    """Implements ``roles.messaging.ParticipantHandler``: fails in one of its steps."""
+    """Implements ``roles.messaging.MessageHandler``: fails in one of its steps."""
 
     def __init__(self, where: str) -> None:
         self._where = where
@@ -73,17 +73,17 @@ class Fragile:
 def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
 
     async def scenario() -> None:
-        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), handler, tick_interval_s=0.01)
+        messenger = Messenger(boot(Role.REPLICA), HERE, NoDiscovery(), handler, tick_interval_s=0.01)
         if where == "tick":
-            await participant.start()
+            await messenger.start()
             await until(lambda: bool(handler.faults))
         for _ in range(2):
-            participant.peer_connected(PEER)
-            participant.received_from_peer(PEER, [encode(Leading())])
-            participant.received_from_peer(PEER, [encode(Directory(()))])
-            participant.peer_has_room(lambda: handler.tick(0.0))
-            participant.peer_disconnected(PEER)
-        await participant.stop()
+            messenger.peer_connected(PEER)
+            messenger.received_from_peer(PEER, [encode(Leading())])
+            messenger.received_from_peer(PEER, [encode(Directory(()))])
+            messenger.peer_has_room(lambda: handler.tick(0.0))
+            messenger.peer_disconnected(PEER)
+        await messenger.stop()
 
     handler = Fragile(where)
     asyncio.run(scenario())
@@ -97,10 +97,10 @@ def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
     nonsense = [b"", b"\xc1", b"\x91" * 200_000, report.replace(b"a host", b"a\xffhost")]
 
     async def scenario() -> None:
-        participant = Participant(boot(Role.REPLICA), HERE, NoDiscovery(), handler)
+        messenger = Messenger(boot(Role.REPLICA), HERE, NoDiscovery(), handler)
         for payload in nonsense:
-            participant.received_from_peer(PEER, [payload, encode(Leading())])
-        await participant.stop()
+            messenger.received_from_peer(PEER, [payload, encode(Leading())])
+        await messenger.stop()
 
     handler = Fragile("nowhere")
     asyncio.run(scenario())
@@ -167,7 +167,7 @@ def ends(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         reasons.append(str(error))
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(nodes, "exit_broken", end)
+    monkeypatch.setattr(messaging, "exit_broken", end)
     return reasons
 
 
@@ -176,10 +176,10 @@ def test_a_broken_replica_ends_its_process_though_closing_its_connections_fails(
 ) -> None:
     async def scenario() -> None:
         role = ReplicaRole(boot(Role.REPLICA, disk_retry_s=0.05), process_info(), NoDiscovery())
-        monkeypatch.setattr(role.participant.peers, "close", fail)
+        monkeypatch.setattr(role.messenger.peers, "close", fail)
         role.broken(StorageFailed("no space"))
         assert ends == []
-        leaving = role.participant._leaving
+        leaving = role.messenger._leaving
         assert leaving is not None
         await asyncio.wait([leaving], timeout=10)
 

@@ -14,7 +14,7 @@ from concoord_ray import Counter
 from concoord_ray.archive import upload_policy
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import ChainLink, LinkKind, Successor
+from concoord_ray.archive.manifest import Manifest, ManifestKind, Successor
 from concoord_ray.cluster.initial_snapshot import unloaded
 from concoord_ray.errors import ArchiveUnavailable
 from concoord_ray.paxos.messages import Role
@@ -34,14 +34,14 @@ class Pair:
         self.old, self.new = blue.roles[Role.REPLICA, 0], green.roles[Role.REPLICA, 0]
         until(lambda: self.last().snapshot)
 
-    def last(self) -> ChainLink:
-        return self.chain.end().link
+    def last(self) -> Manifest:
+        return self.chain.end().manifest
 
     def end(self) -> None:
         successor = Successor("green", "second", contacts(self.green.directory().members))
         self.blue._loop.call_soon_threadsafe(self.old.end_run, successor)
 
-    def claim(self, release: ChainLink) -> None:
+    def claim(self, release: Manifest) -> None:
         assert self.chain.claim(run_info(self.green.boot(Role.REPLICA, 0)), release)
 
 
@@ -76,7 +76,7 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     second = client.submit(pair.increment, wait_s=0.0)
     until(client.tracker.is_handing_over)
     may_upload.set()
-    until(lambda: pair.new.participant.me in client.tracker.participant.peers.members())
+    until(lambda: pair.new.messenger.me in client.tracker.messenger.peers.members())
 
     release, leadership, began_s = pair.last(), client.tracker.requests._leadership, time.monotonic()
     until(lambda: pair.green._run(pair.new.expect_seed(release.number)) or (leadership._progress_at_s or 0) > began_s)
@@ -98,7 +98,7 @@ def test_a_run_that_is_asked_to_end_serves_for_as_long_as_it_cannot_write(pair: 
         until(lambda: pair.old._archiver.report.error)
         pair.end()
         assert [pair.blue.client.call(pair.increment) for _ in range(2)] == [2, 3]
-    until(lambda: pair.last().kind is LinkKind.RELEASE)
+    until(lambda: pair.last().kind is ManifestKind.RELEASE)
 
 
 def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ import pytest
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.frames import Attached
 from concoord_ray.paxos.messages import Ballot, Decisions, P2a
-from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Entry, Resume, Verdict, decode_batch, encode_message
+from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Entry, FaultRecord, Resume, decode_batch, encode_message
 from concoord_ray.protocol.messages import Leading, Read, Request
 from concoord_ray.roles.wire import WireMessage, encode, from_attached, to_payload
 from concoord_ray.runtime.methods import readonly, when
@@ -94,10 +94,10 @@ def test_a_large_call_that_is_kept_by_a_quarantine_runs_when_its_object_resumes(
     model = client.create(Model)
     machine = log.machines[0]
     slot = machine.next_slot
-    verdict = Verdict((model,), "put", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
+    fault = FaultRecord((model,), "put", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
     kept = encode_message(Batch(log.time_ns, log.time_ns, (client.entry(calling(model, "put", weights)),)))
-    machine.apply_batch(slot, decode_batch(kept), [verdict])
-    machine.apply_batch(slot + 1, Batch(log.time_ns, log.time_ns, (), verdicts=(verdict,)))
+    machine.apply_batch(slot, decode_batch(kept), [fault])
+    machine.apply_batch(slot + 1, Batch(log.time_ns, log.time_ns, (), fault_records=(fault,)))
     assert refused(client.only(machine.take_applied().replies)) == "OutcomeUnknown"
     restored = StateMachine("here")
     restored.restore(machine.snapshot())

@@ -48,6 +48,6 @@ def test_a_stopped_member_ends_its_process_if_it_is_not_killed(
         await actor.stop()
         assert not ended
         await asyncio.wait_for(stopped.wait(), PATIENCE_S)
-        return actor._role.participant.me
+        return actor._role.messenger.me
 
     assert [asyncio.run(leave())] == ended

@@ -15,7 +15,7 @@ from concoord_ray.roles import messaging
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo
-from concoord_ray.roles.messaging import Participant
+from concoord_ray.roles.messaging import Messenger
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.wire import WireMessage
 from tests.support.roles import boot, process_info
@@ -51,12 +51,12 @@ class Ray:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         if self.registry is None:
             return {}
-        report = self.registry.participant.own_report()
+        report = self.registry.messenger.own_report()
         return {0: (report.address, report.member.incarnation)}
 
 
 class Idle:
-    """Implements ``roles.messaging.ParticipantHandler``: a member that does nothing."""
+    """Implements ``roles.messaging.MessageHandler``: a member that does nothing."""
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
     def connected(self, member: Member) -> None: ...
@@ -83,8 +83,8 @@ async def an_acceptor(ray: Ray) -> AcceptorRole:
 
 def silence(role: AcceptorRole | RegistryRole, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stop a role from sending anything; its connections stay open."""
-    monkeypatch.setattr(role.participant.peers, "send", lambda *_: False)
-    monkeypatch.setattr(role.participant.peers, "broadcast", lambda *_: None)
+    monkeypatch.setattr(role.messenger.peers, "send", lambda *_: False)
+    monkeypatch.setattr(role.messenger.peers, "broadcast", lambda *_: None)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -97,8 +97,8 @@ async def until(condition: Callable[[], bool]) -> None:
 
 def listed(registry: RegistryRole, watcher: AcceptorRole) -> Member | None:
     """Return the acceptor that the registry lists, as another member knows it."""
-    assert registry.participant.me in watcher.participant.peers.members()
-    found = watcher.participant.directory.find(Role.ACCEPTOR, 0)
+    assert registry.messenger.me in watcher.messenger.peers.members()
+    found = watcher.messenger.directory.find(Role.ACCEPTOR, 0)
     return None if found is None else found.member
 
 
@@ -110,18 +110,18 @@ def test_the_registry_lists_the_incarnation_that_reports(monkeypatch: pytest.Mon
     async def test(ray: Ray) -> None:
         registry = await a_registry(ray)
         first = await an_acceptor(ray)
-        await until(lambda: first.participant.directory.find(Role.ACCEPTOR, 0) is not None)
+        await until(lambda: first.messenger.directory.find(Role.ACCEPTOR, 0) is not None)
         second = await an_acceptor(ray)
-        await until(lambda: registry.participant.me in second.participant.peers.members())
+        await until(lambda: registry.messenger.me in second.messenger.peers.members())
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert listed(registry, second) == first.participant.me
+        assert listed(registry, second) == first.messenger.me
         silence(first, monkeypatch)
-        await until(lambda: listed(registry, second) == second.participant.me)
+        await until(lambda: listed(registry, second) == second.messenger.me)
         monkeypatch.undo()  # The first reports again, but is not listed.
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert listed(registry, first) == second.participant.me
+        assert listed(registry, first) == second.messenger.me
         await second.stop()
-        await until(lambda: listed(registry, first) == first.participant.me)
+        await until(lambda: listed(registry, first) == first.messenger.me)
         await first.stop()
         await registry.stop()
 
@@ -131,7 +131,7 @@ def test_the_registry_lists_the_incarnation_that_reports(monkeypatch: pytest.Mon
 def test_the_directory_names_a_silent_member_as_late(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(ray: Ray) -> None:
         registry, acceptor = await a_registry(ray), await an_acceptor(ray)
-        member = acceptor.participant
+        member = acceptor.messenger
         await until(lambda: member.listed.find(Role.ACCEPTOR, 0) is not None)
         with monkeypatch.context() as patched:
             silence(acceptor, patched)
@@ -148,13 +148,13 @@ def test_a_member_leaves_a_silent_registry_for_its_successor(monkeypatch: pytest
     async def test(ray: Ray) -> None:
         first = await a_registry(ray)
         acceptor = await an_acceptor(ray)
-        await until(lambda: first.participant.me in acceptor.participant.peers.members())
+        await until(lambda: first.messenger.me in acceptor.messenger.peers.members())
         second = await a_registry(ray)
         monkeypatch.setattr(registry_module, "exit_broken", lambda *_: None)
         await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert acceptor.participant.peers.members() == [first.participant.me]
+        assert acceptor.messenger.peers.members() == [first.messenger.me]
         silence(first, monkeypatch)
-        await until(lambda: acceptor.participant.peers.members() == [second.participant.me])
+        await until(lambda: acceptor.messenger.peers.members() == [second.messenger.me])
         for role in (acceptor, first, second):
             await role.stop()
 
@@ -170,8 +170,8 @@ def test_a_registry_ends_when_ray_has_started_another(monkeypatch: pytest.Monkey
         await asyncio.sleep(0.5)
         assert not ended
         second = await a_registry(ray)
-        await until(lambda: first.participant.me in ended)
-        assert second.participant.me not in ended
+        await until(lambda: first.messenger.me in ended)
+        assert second.messenger.me not in ended
         for role in (first, second):
             await role.stop()
 
@@ -183,19 +183,19 @@ def test_a_gateway_stops_dialling_a_stopped_replica() -> None:
 
     async def test(ray: Ray) -> None:
         registry = await a_registry(ray)
-        replica = Participant(boot(Role.REPLICA), PLACE, ray, Idle())
+        replica = Messenger(boot(Role.REPLICA), PLACE, ray, Idle())
         await replica.start()
         gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
         await gateway.start()
-        await until(lambda: gateway.participant.peers.is_connected(replica.me))
+        await until(lambda: gateway.messenger.peers.is_connected(replica.me))
         await replica.stop()
         await registry.stop()
         await asyncio.sleep(2 * FORGET_AFTER_S)
         registry = await a_registry(ray)
-        await until(lambda: registry.participant.me in gateway.participant.peers.members())
-        assert list(gateway.participant.peers.targets(Role.REPLICA)) == [replica.me]
-        await until(lambda: not gateway.participant.peers.targets(Role.REPLICA))
-        assert gateway.participant.directory.find(Role.REPLICA, 0) is None
+        await until(lambda: registry.messenger.me in gateway.messenger.peers.members())
+        assert list(gateway.messenger.peers.targets(Role.REPLICA)) == [replica.me]
+        await until(lambda: not gateway.messenger.peers.targets(Role.REPLICA))
+        assert gateway.messenger.directory.find(Role.REPLICA, 0) is None
         await gateway.stop()
         await registry.stop()
 

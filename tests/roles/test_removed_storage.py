@@ -39,7 +39,7 @@ def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Pat
             here.client.call(increment)
         until(lambda: any(report.dropped_below for report in here.directory().members))
         everybody = [key for key in here.roles if key[0] is not Role.REGISTRY]
-        voters = [here.roles[Role.ACCEPTOR, index].participant.me for index in range(3)]
+        voters = [here.roles[Role.ACCEPTOR, index].messenger.me for index in range(3)]
         with here.paused():
             shutil.rmtree(storage.rename(tmp_path / "removed"))
         for _ in range(50):
@@ -52,7 +52,7 @@ def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Pat
         for member in everybody:
             here.start(*member)
         assert here.client.call(increment) == 101
-        assert [here.roles[Role.ACCEPTOR, index].participant.me for index in range(3)] == voters
+        assert [here.roles[Role.ACCEPTOR, index].messenger.me for index in range(3)] == voters
 
 
 def test_members_report_a_directory_that_they_cannot_make_again_and_go_on(tmp_path: Path) -> None:

@@ -19,9 +19,9 @@ from concoord_ray.protocol.commands import (
     RULES_VERSION,
     Batch,
     Entry,
+    FaultRecord,
     ListMissingCode,
     Resume,
-    Verdict,
     decode_batch,
     encode_message,
 )
@@ -160,13 +160,13 @@ def missing_code(client: Client) -> object:
     return result(reply)
 
 
-def test_a_verdict_beyond_the_time_to_stop_at_still_skips_its_call(log: RecordedLog) -> None:
+def test_a_fault_record_beyond_the_time_to_stop_at_still_skips_its_call(log: RecordedLog) -> None:
     client = log.open()
     tally = client.create(Tally)
     client.call(tally, "add")
     client.call(tally, "add")
-    verdict = Verdict((tally,), "Tally.add", "hung", slot=len(log.values) - 1, entry=0)
-    log.values.append(encode_message(replace(decode_batch(log.values[-1]), entries=(), verdicts=(verdict,))))
+    fault = FaultRecord((tally,), "Tally.add", "hung", slot=len(log.values) - 1, entry=0)
+    log.values.append(encode_message(replace(decode_batch(log.values[-1]), entries=(), fault_records=(fault,))))
     client = after_replay(client, log.saved().below(len(log.values) - 1))
     client.ask(Resume(tally))
     assert client.call(tally, "add") == 2

@@ -67,7 +67,7 @@ def replica() -> Any:
     role: Any = ReplicaRole(boot(Role.REPLICA), process_info(), NoDiscovery())
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
-    core = Replica(role.participant.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
+    core = Replica(role.messenger.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
     role._service, role._supervisor, role._view = Service(core, Config(), now_s, bytes), FakeSupervisor(), view
     return role
 
@@ -80,9 +80,9 @@ def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
     async def main() -> None:
         role = replica()
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
-        role.participant.peers.opened(old)
+        role.messenger.peers.opened(old)
         assert old.sent == [NotLeader(None, has_quorum=True)]
-        role.participant.peers.opened(new)
+        role.messenger.peers.opened(new)
         assert new.sent == [NotLeader(None, has_quorum=True)]
         assert len(old.sent) == 1
 
@@ -92,7 +92,7 @@ def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
 def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     async def main() -> None:
         role = replica()
-        peers, replies, service = role.participant.peers, role._replies, role._service
+        peers, replies, service = role.messenger.peers, role._replies, role._service
         old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
         peers.opened(old)
         old.has_room = False
@@ -135,7 +135,7 @@ def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) ->
         promise()
         role.tick(time.monotonic() + 1000.0)
         assert not core.is_leader
-        role._displace(role._service, role.participant.me)
+        role._displace(role._service, role.messenger.me)
         core.tick(core.election.deadline_s)
         assert core.election.candidacy is Candidacy.CANDIDATE
 

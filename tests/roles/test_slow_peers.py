@@ -229,8 +229,8 @@ async def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypat
         client.perform()
 
     peers = FakePeers()
-    monkeypatch.setattr(client.participant.peers, "has_room", peers.has_room)
-    monkeypatch.setattr(client.participant.peers, "when_room", peers.when_room)
+    monkeypatch.setattr(client.messenger.peers, "has_room", peers.has_room)
+    monkeypatch.setattr(client.messenger.peers, "when_room", peers.when_room)
     client.connected(LEADER)
     client.receive(LEADER, [Leading()])
     peers.crowded.add(LEADER)

@@ -49,7 +49,7 @@ def test_a_role_that_cannot_listen_unlocks_its_data(
         again = kind(it, HERE, Nobody())
         await again.start()
         if role is Role.ACCEPTOR:
-            assert again.participant.me == first.participant.me
+            assert again.messenger.me == first.messenger.me
         await again.stop()
 
     asyncio.run(scenario())
@@ -78,7 +78,7 @@ def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
     async def scenario() -> None:
         replica = ReplicaRole(it, HERE, Begun())
         await replica.start()
-        await until(lambda: replica.participant.own_report().view is not None)
+        await until(lambda: replica.messenger.own_report().view is not None)
         executor = StateMachine(it.ensemble)
         executor.state.next_slot = 500
         with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
@@ -102,7 +102,7 @@ def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path) -> No
         await given.stop()
         begins = ReplicaRole(it, HERE, Begun())
         await begins.start()
-        await until(lambda: begins.participant.own_report().applied_slot == 500)
+        await until(lambda: begins.messenger.own_report().applied_slot == 500)
         await begins.stop()
 
     asyncio.run(scenario())

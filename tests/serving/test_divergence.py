@@ -21,7 +21,7 @@ from concoord_ray.objects import Counter, Queue
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Batch, Outcome, Verdict, decode_batch
+from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Batch, FaultRecord, Outcome, decode_batch
 from concoord_ray.protocol.executor_results import Applied, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.runtime.methods import readonly
@@ -57,7 +57,7 @@ class Oracle:
         self.queue.put(self.answer)
 
 
-def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lambda: None) -> list[Verdict]:
+def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lambda: None) -> list[FaultRecord]:
     """Return what a replica finds whose answer was ``replayed``, even after a snapshot that came before the check."""
     log = Log()
     client = log.open()
@@ -282,7 +282,7 @@ def test_a_read_that_changes_the_state_is_named(n_dead: int) -> None:
     (note,) = notes(cluster)
     assert "Careless.look" in note
     assert ("Careless.add" in note) == bool(n_dead), "two followers that agree clear the other methods"
-    assert cluster.leader.service.state.verdicts.take_due(cluster.now_s) == ()
+    assert cluster.leader.service.state.fault_records.take_due(cluster.now_s) == ()
     assert all(node.executor.objects[careless].instance.seen for node in cluster.nodes.values())
 
 
@@ -367,13 +367,13 @@ def test_every_called_object_is_compared_also_by_a_replica_that_was_restored_mea
     assert [each.object_id for each in reports[0].objects] == made
 
 
-# Replicas whose state contradicts a verdict.
+# Replicas whose state contradicts a fault record.
 
-LATE = (Verdict((1,), "Careless.add", "crashed"),)
+LATE = (FaultRecord((1,), "Careless.add", "crashed"),)
 
 
 def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
-    """Not even one that it made before the verdict."""
+    """Not even one that it made before the fault record."""
     one = follower(0)
     one.learner.jump(50)
     state = StateKeeping(one, CONFIG)
@@ -383,7 +383,7 @@ def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
     assert any(isinstance(message, SnapshotChunk) and message.data for _, message in sent(one.outputs))
     state.obeyed(LATE, 40, is_late=True, now_s=0.2)
     state.receive(replica(2), pull, 0.3)
-    state.made(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the verdict.
+    state.made(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the fault record.
     ((_, answer),) = sent(one.outputs)
     assert isinstance(answer, SnapshotChunk)
     assert (answer.slot, answer.data) == (10, b""), "another is to be asked"
@@ -393,7 +393,7 @@ def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
     assert isinstance(again, SnapshotComing), "it is made anew, of a state that is right"
 
 
-def test_a_candidate_that_is_out_of_step_gives_up_and_asks_for_a_snapshot_with_the_verdict() -> None:
+def test_a_candidate_that_is_out_of_step_gives_up_and_asks_for_a_snapshot_with_the_fault_record() -> None:
     one = follower(0)
     one._scout(0.0)
     state = StateKeeping(one, CONFIG)
@@ -410,7 +410,7 @@ def test_a_leader_that_is_out_of_step_sends_no_results() -> None:
     service.receive_client(client.me, Request(entry_of(client, 8, b"call")), cluster.now_s)
     service.to_clients.clear()
     read, called = (Reply(entry_of(client, 0).session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
-    service.executed(Applied(service.applied_slot, verdicts=LATE, is_late=True, replies=[called]), cluster.now_s)
+    service.executed(Applied(service.applied_slot, fault_records=LATE, is_late=True, replies=[called]), cluster.now_s)
     service.answer(read)
     assert not any(isinstance(message, Reply) for _, message in service.to_clients)
     assert service.readings.ready == []

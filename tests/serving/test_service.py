@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import Entry, FaultKind, Verdict, decode_batch, encode_message
+from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, decode_batch, encode_message
 from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.runtime.context import current, now
 from concoord_ray.runtime.methods import readonly
@@ -523,16 +523,19 @@ def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
     assert told() == {""}
 
 
-def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_verdict() -> None:
+def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record() -> None:
     """A follower's may have its cause on that follower's node, so the leader tries a snapshot first."""
     cluster = Cluster()
-    fault = Verdict((1,), "__getstate__", "raised", kind=FaultKind.PICKLING)
+    fault = FaultRecord((1,), "__getstate__", "raised", kind=FaultKind.PICKLING)
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
     state = cluster.leader.service.state
     state.receive(follower.me, fault, cluster.now_s)
-    assert (state.wants_trial, state.verdicts.take_due(cluster.now_s)) == (True, ())
+    assert (state.wants_trial, state.fault_records.take_due(cluster.now_s)) == (True, ())
     state.failed(str(fault), [fault], cluster.now_s)
-    assert (state.wants_trial, [each.objects for each in state.verdicts.take_due(cluster.now_s)]) == (False, [(1,)])
+    assert (state.wants_trial, [each.objects for each in state.fault_records.take_due(cluster.now_s)]) == (
+        False,
+        [(1,)],
+    )
 
 
 # Time and leases.

@@ -347,7 +347,7 @@ def test_a_larger_state_is_tried_more_rarely(size_bytes: int, pause_s: float) ->
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_a_verdict_ends_the_pause_after_a_trial_only_if_that_has_failed(has_failed: bool) -> None:
+def test_a_fault_record_ends_the_pause_after_a_trial_only_if_that_has_failed(has_failed: bool) -> None:
     state = StateKeeping(follower(), CONFIG)
     state.made(Snapshot(5, WHOLE.data), 0.0)
     if has_failed:
@@ -381,7 +381,7 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
     assert [each.slot for each in one.outputs.decisions] == [97, 98, 99] * skips
 
 
-# A state that contradicts a verdict.
+# A state that contradicts a fault record.
 
 
 def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
@@ -396,4 +396,4 @@ def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_i
     one.leader.is_leading = True
     state.tick(patience_s)
     assert not state.is_wrong
-    assert [each.source for each in state.verdicts.take_due(patience_s)] == [one.me]
+    assert [each.source for each in state.fault_records.take_due(patience_s)] == [one.me]

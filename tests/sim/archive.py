@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo, decode_link
+from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo, decode_manifest
 from concoord_ray.disk.files import parse_file
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
@@ -36,19 +36,19 @@ _LOOK_AGAIN_S = 0.1
 
 
 class OneOwner:
-    """A link never changes. After a release comes only a claim, and a run writes nothing after another's claim."""
+    """A manifest never changes. After a release comes only a claim, and a run writes nothing after another's claim."""
 
 
-class LinksAreTheLog:
-    """The segments in the archive have the decided values, and a link that skips slots says so."""
+class ManifestsAreTheLog:
+    """The segments in the archive have the decided values, and a manifest that skips slots says so."""
 
 
 class ArchiveIsRestorable:
-    """The last link's snapshot and all slots after it are in the bucket: always, or soon after a loss."""
+    """The last manifest's snapshot and all slots after it are in the bucket: always, or soon after a loss."""
 
 
 class WritersKnowTheChain:
-    """A link that a leader takes for the end of the chain is a link of the chain, not one under a deleted number."""
+    """The manifest that a leader takes for the chain's end is in the chain, and not under a deleted number."""
 
 
 class ReleaseHasEverything:
@@ -56,7 +56,7 @@ class ReleaseHasEverything:
 
 
 class FencedRunsStop:
-    """A replica that has seen another run's link serves nobody, and soon no other replica does, whoever leads."""
+    """A replica that has seen another run's manifest serves nobody, and soon no other replica does, whoever leads."""
 
 
 class FencedRunsSaveEverything:
@@ -72,23 +72,23 @@ class Objects:
 
     def __init__(self, watch: Watch) -> None:
         self.content: dict[str, bytes] = {}
-        #: The links as they were first written, also those that are deleted now.
-        self.chain: list[ChainLink] = []
-        #: The highest link that somebody else than a writer has deleted.
-        self.lost_link = 0
-        self.keeps_links = False
+        #: The manifests as they were first written, also those that are deleted now.
+        self.chain: list[Manifest] = []
+        #: The highest manifest that somebody else than a writer has deleted.
+        self.lost_manifest = 0
+        self.keeps_manifests = False
         self._watch = watch
 
     def write(self, key: str, data: bytes) -> None:
         if key.startswith("log/"):
-            link = decode_link(data, int(key.rpartition("/")[2]), key)
+            manifest = decode_manifest(data, int(key.rpartition("/")[2]), key)
             if key in self.content:
-                raise Broken(OneOwner(), f"link {link.number} is overwritten")
-            if link.number <= len(self.chain):
-                self._watch.counts["links under deleted numbers"] += 1
+                raise Broken(OneOwner(), f"manifest {manifest.number} is overwritten")
+            if manifest.number <= len(self.chain):
+                self._watch.counts["manifests under deleted numbers"] += 1
             else:
-                self._check_next(link)
-                self.chain.append(link)
+                self._check_next(manifest)
+                self.chain.append(manifest)
         self.content[key] = data
         self._check_restorable()
 
@@ -96,45 +96,50 @@ class Objects:
         self._watch.counts["deleted pieces"] += sum(self.content.pop(key, None) is not None for key in keys)
         self._check_restorable()
 
-    def lose_links(self) -> None:
-        """Delete the links that a restore needs, except the last, as a careless operator might."""
+    def lose_manifests(self) -> None:
+        """Delete the manifests that a restore needs, except the last, as a careless operator might."""
         last = self.chain[-1]
-        for number in () if self.keeps_links else range(last.first_link, last.number):
+        for number in () if self.keeps_manifests else range(last.first_manifest, last.number):
             self.content.pop(key_of(number), None)
-            self.lost_link = number
-            self._watch.counts["lost links"] += 1
+            self.lost_manifest = number
+            self._watch.counts["lost manifests"] += 1
 
     @property
     def is_whole(self) -> bool:
-        return self.chain[-1].first_link > self.lost_link
+        return self.chain[-1].first_manifest > self.lost_manifest
 
-    def _check_next(self, link: ChainLink) -> None:
+    def _check_next(self, manifest: Manifest) -> None:
         counts = self._watch.counts
-        counts.update({f"links: {link.kind.value}": 1, "gaps": int(link.follows_gap)})
-        if not self.chain or link.kind is LinkKind.CLAIM:
+        counts.update({f"manifests: {manifest.kind.value}": 1, "gaps": int(manifest.follows_gap)})
+        if not self.chain or manifest.kind is ManifestKind.CLAIM:
             return
         last = self.chain[-1]
-        if last.kind is LinkKind.RELEASE or last.owner != link.owner or link.number != last.number + 1:
-            raise Broken(OneOwner(), f"link {link.number} follows a {last.kind.value} of {last.owner.run_id!r}")
-        for segment in link.segments("a link"):
+        if last.kind is ManifestKind.RELEASE or last.owner != manifest.owner or manifest.number != last.number + 1:
+            raise Broken(OneOwner(), f"manifest {manifest.number} follows a {last.kind.value} of {last.owner.run_id!r}")
+        for segment in manifest.segments("a manifest"):
             decided = tuple(map(self._watch.slots.decided.get, range(segment.first_slot, segment.next_slot)))
-            if segment.values != decided or (segment.first_slot != last.next_slot and not link.follows_gap):
-                raise Broken(LinksAreTheLog(), f"link {link.number} has other values from slot {segment.first_slot} on")
+            if segment.values != decided or (segment.first_slot != last.next_slot and not manifest.follows_gap):
+                raise Broken(
+                    ManifestsAreTheLog(),
+                    f"manifest {manifest.number} has other values from slot {segment.first_slot} on",
+                )
 
     def _check_restorable(self) -> None:
         last = self.chain[-1] if self.chain else None
         if last is None or not self.is_whole:
             return
         if last.snapshot is not None and last.snapshot.key not in self.content:
-            raise Broken(ArchiveIsRestorable(), f"link {last.number} names {last.snapshot.key}, which is not there")
+            raise Broken(ArchiveIsRestorable(), f"manifest {last.number} names {last.snapshot.key}, which is not there")
         slot = 0 if last.snapshot is None else last.snapshot.slot
-        for link in self.chain[last.first_link - 1 :]:
-            if key_of(link.number) not in self.content:
-                raise Broken(ArchiveIsRestorable(), f"link {link.number} is deleted, and link {last.number} needs it")
-            for segment in link.segments("a link"):
+        for manifest in self.chain[last.first_manifest - 1 :]:
+            if key_of(manifest.number) not in self.content:
+                raise Broken(
+                    ArchiveIsRestorable(), f"manifest {manifest.number} is deleted, and manifest {last.number} needs it"
+                )
+            for segment in manifest.segments("a manifest"):
                 slot = max(slot, segment.next_slot) if segment.first_slot <= slot else slot
         if slot != last.next_slot:
-            raise Broken(ArchiveIsRestorable(), f"link {last.number} restores {slot} slots, not {last.next_slot}")
+            raise Broken(ArchiveIsRestorable(), f"manifest {last.number} restores {slot} slots, not {last.next_slot}")
 
 
 class SimulatedBucket:
@@ -180,13 +185,13 @@ class WatchedArchiver(Archiver):
 
     stack: ArchivedStack
 
-    def _ended(self, result: Any, written: ChainLink | None) -> None:
+    def _ended(self, result: Any, written: Manifest | None) -> None:
         super()._ended(result, written)
-        last, me = self.writer.last, self._participant.me
+        last, me = self.writer.last, self._messenger.me
         if last is not None and last != replace(self.stack.objects.chain[last.number - 1], log=b""):
-            raise Broken(WritersKnowTheChain(), f"{me} goes on from a link {last.number} that is not the chain's")
+            raise Broken(WritersKnowTheChain(), f"{me} goes on from a manifest {last.number} that is not the chain's")
         if last is not None and last.owner.run_id == _RIVAL and self._service._standing[0]:
-            raise Broken(FencedRunsStop(), f"{me} has seen link {last.number} of the rival, and serves")
+            raise Broken(FencedRunsStop(), f"{me} has seen manifest {last.number} of the rival, and serves")
 
     def _tell(self, now_s: float) -> None:
         super()._tell(now_s)
@@ -228,7 +233,7 @@ class ArchivedStack(FullStack):
         if self._has_rival:
             self._rival.spawn(self._take_over())
         elif (rng := self.scheduler.stream("operator")).random() < 0.4:
-            self.scheduler.after(rng.uniform(0, self.scenario.faults.storm_s), self.objects.lose_links)
+            self.scheduler.after(rng.uniform(0, self.scenario.faults.storm_s), self.objects.lose_manifests)
 
     @property
     def may_end(self) -> bool:
@@ -275,14 +280,14 @@ class ArchivedStack(FullStack):
             await asyncio.sleep(_LOOK_AGAIN_S)
             if (newest := self._chain.last() or last).number != last.number:
                 last, since_s = newest, self._rival.time()
-            is_released = last.kind is LinkKind.RELEASE
+            is_released = last.kind is ManifestKind.RELEASE
             if not is_released and not last.is_stale(self._rival.time() - since_s):
                 continue
             ensemble = ENSEMBLE if is_released else _RIVAL
             seed = encode_header(SnapshotHeader(ensemble, last.next_slot))
             await asyncio.sleep(self._archive_rng.uniform(0, 0.5))  # Its members start.
             run = replace(self._run, run_id=_RIVAL, ensemble=ensemble, data_name=_RIVAL)
-            with contextlib.suppress(StorageCorrupt):  # Retention has deleted that link meanwhile.
+            with contextlib.suppress(StorageCorrupt):  # Retention has deleted that manifest meanwhile.
                 if self._chain.claim(run, last, (), seed):
                     self.watch.counts["takeovers"] += 1
                     self._check_claim(last)
@@ -295,9 +300,9 @@ class ArchivedStack(FullStack):
             assert self._chain.claim(replace(run, ensemble="recovered"), self.objects.chain[-1], (), seed)
         self._chain.prune(self.objects.chain[-1], 0.0)
 
-    def _check_claim(self, restored: ChainLink) -> None:
+    def _check_claim(self, restored: Manifest) -> None:
         if self.objects.chain[-2].number != restored.number:
-            raise Broken(OneOwner(), f"the rival has restored link {restored.number}, and claims after a later one")
+            raise Broken(OneOwner(), f"the rival has restored manifest {restored.number}, and claims after a later one")
 
     # The end.
 
@@ -305,7 +310,7 @@ class ArchivedStack(FullStack):
         """Heal the bucket, and check what the archive and the run come to."""
         self._is_healed = True
         if not self._has_rival:  # Now no call causes a snapshot that would hide the loss.
-            self.objects.lose_links()
+            self.objects.lose_manifests()
         self.world.run(1.0)  # The rival gives up, or claims.
         for _ in range(round(self.scenario.patience_s / _LOOK_AGAIN_S)):
             if self._is_settled():
@@ -313,15 +318,15 @@ class ArchivedStack(FullStack):
             self.world.run(_LOOK_AGAIN_S)
         else:
             checker = FencedRunsStop() if self.objects.chain[-1].owner.run_id == _RIVAL else ArchiveCatchesUp()
-            raise Broken(checker, f"the last link is {replace(self.objects.chain[-1], log=b'')}")
+            raise Broken(checker, f"the last manifest is {replace(self.objects.chain[-1], log=b'')}")
         Process.current = self._rival
         last = self.objects.chain[-1]
         if self._chain.state(last).next_slot != last.next_slot and last.owner.run_id != _RIVAL:
-            raise Broken(ArchiveIsRestorable(), f"the restore of link {last.number} ends at another slot")
+            raise Broken(ArchiveIsRestorable(), f"the restore of manifest {last.number} ends at another slot")
         self.world.run(1.0)
-        for link in self.objects.chain:
-            if link.kind is LinkKind.RELEASE:
-                self._check_release(link)
+        for manifest in self.objects.chain:
+            if manifest.kind is ManifestKind.RELEASE:
+                self._check_release(manifest)
 
     def _is_settled(self) -> bool:
         last = self.objects.chain[-1]
@@ -330,7 +335,7 @@ class ArchivedStack(FullStack):
             is_over = any(each.role._archiver.report and each.role._archiver.report.is_over for each in lives)
             return is_over and self.watch.epochs.views[-1].is_last and all(each.replica.is_ending for each in lives)
         if self._end_at_s is not None:
-            return last.kind is LinkKind.RELEASE
+            return last.kind is ManifestKind.RELEASE
         return self.objects.is_whole and any(last.next_slot >= each.replica.learner.next_slot for each in self.leaders)
 
     def _slots_with_commands(self) -> list[int]:
@@ -344,7 +349,13 @@ class ArchivedStack(FullStack):
         if not data or parse_file(data, place)[0].slot <= max(self._slots_with_commands(), default=-1):
             raise Broken(FencedRunsSaveEverything(), f"the state in {place!r} lacks commands")
 
-    def _check_release(self, link: ChainLink) -> None:
+    def _check_release(self, manifest: Manifest) -> None:
         later = self._slots_with_commands()
-        if link.snapshot is None or link.snapshot.slot != link.next_slot or max(later, default=-1) >= link.next_slot:
-            raise Broken(ReleaseHasEverything(), f"slot {max(later)} has commands, and the release is {link.snapshot}")
+        if (
+            manifest.snapshot is None
+            or manifest.snapshot.slot != manifest.next_slot
+            or max(later, default=-1) >= manifest.next_slot
+        ):
+            raise Broken(
+                ReleaseHasEverything(), f"slot {max(later)} has commands, and the release is {manifest.snapshot}"
+            )

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive import upload_policy
 from concoord_ray.archive.chain import Chain, ChainEnd, key_of
-from concoord_ray.archive.manifest import ChainLink
+from concoord_ray.archive.manifest import Manifest
 from concoord_ray.archive.timeline import ClockReading, Stretch, continued
 from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.machine.calls import Calls
@@ -26,14 +26,14 @@ _append, _enter, _taken = Chain.append, Replica._enter, ChainWriter.taken
 _apply_batch, _prune = StateMachine.apply_batch, Chain.prune
 
 
-def _trusts_its_put(self: Chain, link: ChainLink, *more: Any) -> ChainEnd:
+def _trusts_its_put(self: Chain, manifest: Manifest, *more: Any) -> ChainEnd:
     with patch.object(Chain, "_is_whole", lambda *_: True):
-        return _append(self, link, *more)
+        return _append(self, manifest, *more)
 
 
-def _takes_a_taken_number_for_its_own(self: Chain, link: ChainLink, *more: Any) -> ChainEnd:
-    _append(self, link, *more)
-    return ChainEnd(link, is_whole=True)
+def _takes_a_taken_number_for_its_own(self: Chain, manifest: Manifest, *more: Any) -> ChainEnd:
+    _append(self, manifest, *more)
+    return ChainEnd(manifest, is_whole=True)
 
 
 def _serves_in_the_last_view(self: Replica, view: View, now_s: float) -> None:
@@ -48,13 +48,15 @@ def _names_before_the_upload(self: ChainWriter, *arguments: Any) -> Any:
     return named
 
 
-def _prunes_by_age_alone(self: Chain, last: ChainLink, retention_s: float) -> None:
-    if kept := self.search(self.first_number(), last.number, lambda link: link.age_s <= last.age_s - retention_s):
+def _prunes_by_age_alone(self: Chain, last: Manifest, retention_s: float) -> None:
+    if kept := self.search(
+        self.first_number(), last.number, lambda manifest: manifest.age_s <= last.age_s - retention_s
+    ):
         self.bucket.delete([key_of(number) for number in range(1, kept.number)])
 
 
-def _releases_at_once(replica: Replica, link: ChainLink) -> bool:
-    return replica.is_ending and link.snapshot is not None
+def _releases_at_once(replica: Replica, manifest: Manifest) -> bool:
+    return replica.is_ending and manifest.snapshot is not None
 
 
 def _stops_alone(self: Service, now_s: float) -> None:
@@ -73,13 +75,15 @@ def _keeps_the_highest_wall_time(self: StateMachine, *arguments: Any) -> None:
     self.state.wall_ns = max(self.state.wall_ns, highest_ns)
 
 
-def _sees_no_jump(before: Sequence[Stretch], link: int, readings: Sequence[ClockReading], **_: Any) -> Any:
-    stretches = continued(before, link, readings)
+def _sees_no_jump(before: Sequence[Stretch], manifest: int, readings: Sequence[ClockReading], **_: Any) -> Any:
+    stretches = continued(before, manifest, readings)
     return tuple(replace(first, end_ns=max(each.end_ns for each in stretches)) for first in stretches[:1])
 
 
-def _prunes_by_wall_time(self: Chain, last: ChainLink, retention_s: float) -> None:
-    old = self.search(self.first_number(), last.number, lambda link: link.wall_ns <= last.wall_ns - retention_s * 1e9)
+def _prunes_by_wall_time(self: Chain, last: Manifest, retention_s: float) -> None:
+    old = self.search(
+        self.first_number(), last.number, lambda manifest: manifest.wall_ns <= last.wall_ns - retention_s * 1e9
+    )
     _prune(self, last, retention_s if old is None else last.age_s - old.age_s)
 
 
@@ -89,7 +93,7 @@ def _mutant(name: str, mistake: Any, invariants: str, seeds: int, first_seed: in
 
 ARCHIVE = (
     _mutant(
-        "a writer ignores another run's link",
+        "a writer ignores another run's manifest",
         lambda: patch.object(ChainWriter, "successor", PropertyMock(return_value=None)),
         "OneOwner FencedRunsStop",
         40,
@@ -104,7 +108,7 @@ ARCHIVE = (
         20,
     ),
     _mutant(
-        "a link names a snapshot before its upload",
+        "a manifest names a snapshot before its upload",
         replacing(ChainWriter, "taken", _names_before_the_upload),
         "ArchiveIsRestorable",
         20,

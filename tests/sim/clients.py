@@ -147,7 +147,7 @@ class ClientProcess:
 
         def take() -> None:
             if self.tracker is not None:
-                self.tracker.participant.fail_stop.step(run, self.tracker)
+                self.tracker.messenger.fail_stop.step(run, self.tracker)
 
         self.process.call_soon(take)
 

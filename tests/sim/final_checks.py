@@ -179,16 +179,18 @@ class OnlyTheBugIsQuarantined:
     """No other object is refused, not even one that shares state with the buggy one or whose timers raise.
 
     The resumed object, and its neighbour, have each answered call once, and no refused call. An answered call may be
-    missing only if a verdict has said that one may be. The neighbour is quarantined only while calls are kept.
+    missing only if a fault record has said that one may be. The neighbour is quarantined only while calls are kept.
     """
 
     def check(self, operations: list[Operation], watch: Watch) -> None:
         refused = [each for each in operations if each.result == Raised("Quarantined")]
-        keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.verdicts)
+        keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.fault_records)
         at_fault = ("buggy", "spoilt", "neighbour") if keeps_calls else ("buggy", "spoilt")
         if others := [each for each in refused if not each.object.startswith((*at_fault, "fickle"))]:
             raise Broken(self, f"another object was quarantined: {others[0]}")
-        is_declared = watch.is_flaky and any(each.answered_below and not each.keeps_calls for each in watch.verdicts)
+        is_declared = watch.is_flaky and any(
+            each.answered_below and not each.keeps_calls for each in watch.fault_records
+        )
         for name, may_lose in (("buggy", is_declared), ("neighbour", False)):
             states = [each.result for each in operations if each.object == f"{name} state"]
             kept = Tally(" ".join(each for each in states if isinstance(each, str)).split())

@@ -176,7 +176,7 @@ class FullStack(Cluster[Life]):
         process.fills_disk = lambda: self._disk_fault_s(host, "full", 0.1) > 0
         process.stalls_disk_s = partial(self._disk_fault_s, host, "stalled", 1.0)
         config = msgspec.structs.replace(self.scenario.config, storage=disk.storage)
-        return Life(process, config, self, is_restarted=host.run_id > 0, scratch=disk.scratch)
+        return Life(process, config, self, is_restarted=host.run_id > 0, temp_dir=disk.temp_dir)
 
     def _disk_fault_s(self, host: Host, kind: str, longest_s: float) -> float:
         """Decide whether an acceptor's disk fails now, and return for how long. Meanwhile its data count as lost."""

@@ -39,7 +39,7 @@ from concoord_ray.paxos.messages import (
     View,
     following_view,
 )
-from concoord_ray.protocol.commands import Outcome, Verdict, decode_refusal
+from concoord_ray.protocol.commands import FaultRecord, Outcome, decode_refusal
 from concoord_ray.protocol.executor_results import DigestReport
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
@@ -532,8 +532,8 @@ class Watch:
         self.grants = GrantsOnlyToWaiters()
         self.compared = ComparedInTime()
         self.counts: Counter[str] = Counter()
-        self.verdicts: dict[Verdict, None] = {}
-        #: Whether user code fails by chance, so that replicas differ between a fault and its verdict.
+        self.fault_records: dict[FaultRecord, None] = {}
+        #: Whether user code fails by chance, so that replicas differ between a fault and its fault record.
         self.is_flaky = False
         #: The answers of the object "fickle" that must stay true.
         self.promised: list[str] = []
@@ -616,7 +616,7 @@ class Watch:
         digest = 0
         for reply in replies:
             self.once.replied(by, reply)
-            if not self.verdicts:  # A verdict may undo a call that one replica has answered.
+            if not self.fault_records:  # A fault record may undo a call that one replica has answered.
                 self.once.check_refusal(by, reply)
             digest = zlib.crc32(
                 _comparable(reply.payload), zlib.crc32(repr((reply.session, reply.seq)).encode(), digest)

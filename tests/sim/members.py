@@ -19,12 +19,12 @@ from typing import Any, Protocol
 
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, Manifest, Stored
+from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, EnsembleMetadata, Stored
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
 from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_journal
 from concoord_ray.disk.journal import _write as real_write
 from concoord_ray.disk.log_files import LogFiles
-from concoord_ray.disk.temp_storage import ScratchSnapshots, tail_of
+from concoord_ray.disk.temp_storage import TempSnapshots, tail_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.machine.calls import Calls
@@ -37,7 +37,7 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, TakeOver, View, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, Verdict, encode_message
+from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, FaultRecord, encode_message
 from concoord_ray.protocol.executor_results import DigestReport, Divergence
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -45,7 +45,7 @@ from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messaging import Participant, PeerSender
+from concoord_ray.roles.messaging import Messenger, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
@@ -60,7 +60,7 @@ from tests.sim.storage_faults import read_image, write_image
 from tests.support.payloads import joined
 
 
-class WatchedNode(Participant):
+class WatchedNode(Messenger):
     """Writes the trace."""
 
     def peer_connected(self, member: Member) -> None:
@@ -127,7 +127,7 @@ class WatchedStorage(DurableStorage):
         super().append(records)
         process = Process.current
         for record in records:
-            if not isinstance(record, Manifest):
+            if not isinstance(record, EnsembleMetadata):
                 process.watch.became_durable(process.member, record)
 
     def die(self) -> None:
@@ -253,7 +253,7 @@ def _write(descriptor: int, offset: int, pieces: Iterable[bytes | memoryview]) -
     return real_write(descriptor, offset, pieces)
 
 
-class WatchedScratchSnapshots(ScratchSnapshots):
+class WatchedTempSnapshots(TempSnapshots):
     """The files of a replica without ``storage=``."""
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
@@ -364,16 +364,16 @@ class WatchedMachine(StateMachine):
         """The sessions that have not ended."""
         return tuple(self.state.sessions)
 
-    def apply_batch(self, slot: int, batch: Any, verdicts: Any = ()) -> None:
+    def apply_batch(self, slot: int, batch: Any, fault_records: Any = ()) -> None:
         before = len(self.calls.applied.replies)
-        super().apply_batch(slot, batch, verdicts)
+        super().apply_batch(slot, batch, fault_records)
         if not self.is_watched:
             return
         now = self.state
         state = (now.time_ns, now.wall_ns, now.last_token, now.next_session, len(now.sessions))
         for session in self.calls.applied.ended:
             self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
-        self._watch.verdicts.update(dict.fromkeys(batch.verdicts))
+        self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
         for report in self.calls.applied.digests:
             self._watch.compared.digested(report)
         NoLostWakeups().check(self._me, self)
@@ -411,7 +411,7 @@ class WatchedCalls(Calls):
         super().granted(session, seq, primitive, grant)
 
 
-def _fault_of(error: BaseException) -> Verdict:
+def _fault_of(error: BaseException) -> FaultRecord:
     """Let a broken invariant, or a mistake of the package, end the run instead of quarantining an object."""
     if not isinstance(error, (SnapshotFailed, CannotExecute)):
         SimulatedExecutor.running = None
@@ -421,7 +421,7 @@ def _fault_of(error: BaseException) -> Verdict:
 
 #: For ``process.simulated``.
 WATCHED: dict[Any, Any] = {
-    Participant: WatchedNode,
+    Messenger: WatchedNode,
     PeerSender: WatchedSender,
     Acceptor: WatchedAcceptor,
     DurableStorage: WatchedStorage,
@@ -429,7 +429,7 @@ WATCHED: dict[Any, Any] = {
     LogFiles: WatchedLogFiles,
     Journal: WatchedJournal,
     real_write: _write,
-    ScratchSnapshots: WatchedScratchSnapshots,
+    TempSnapshots: WatchedTempSnapshots,
     Replica: WatchedReplica,
     StateMachine: WatchedMachine,
     Calls: WatchedCalls,
@@ -481,9 +481,7 @@ class Discovery:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         await asyncio.sleep(self._ray.lag_s())
         reports = {
-            index: run_id.role.participant.own_report()
-            for index, run_id in self._ray.registries().items()
-            if run_id.role
+            index: run_id.role.messenger.own_report() for index, run_id in self._ray.registries().items() if run_id.role
         }
         return {index: (report.address, report.member.incarnation) for index, report in reports.items()}
 
@@ -491,12 +489,12 @@ class Discovery:
 class Life:
     """One life of a member: the process, and its role once that has started. Stands for the Ray actor."""
 
-    def __init__(self, process: Process, config: Config, ray: Ray, *, is_restarted: bool, scratch: Path) -> None:
+    def __init__(self, process: Process, config: Config, ray: Ray, *, is_restarted: bool, temp_dir: Path) -> None:
         self.process = process
         self.host = process.host
         self.role: Any = None
         self.begun = asyncio.Event()
-        place = ProcessInfo(self.host.name, self.host.name, self.host.run_id, is_restarted, str(scratch))
+        place = ProcessInfo(self.host.name, self.host.name, self.host.run_id, is_restarted, str(temp_dir))
         make = _ROLES[process.member.role]
         process.spawn(self._begin(lambda: make(boot_of(process.member, config), place, Discovery(ray)), config))
 
@@ -541,7 +539,7 @@ class Life:
 
 
 class NodeDisk:
-    """The disk of one machine. Its members' data are in ``storage``, or unsynced in ``scratch``."""
+    """The disk of one machine. Its members' data are in ``storage``, or unsynced in ``temp_dir``."""
 
     def __init__(self, root: Path, rng: random.Random, *, is_synced: bool) -> None:
         self.root = root
@@ -550,13 +548,13 @@ class NodeDisk:
         self._boots = 0
 
     @property
-    def scratch(self) -> Path:
+    def temp_dir(self) -> Path:
         """The directory for unsynced data, which is named after Ray's id of the node."""
         return self.root / f"node-{self._boots}"
 
     def members(self) -> list[Path]:
         """Return the directories that a member would use which starts now."""
-        return sorted(self.root.glob("*/*/*") if self.storage else self.scratch.glob("*/*"))
+        return sorted(self.root.glob("*/*/*") if self.storage else self.temp_dir.glob("*/*"))
 
     def lose(self) -> None:
         """Lose the disk. Unsynced data need only a power failure for that: a part of each file is left."""

@@ -502,7 +502,7 @@ def _forgets_the_end(original: Any) -> Any:
     return add
 
 
-SCRATCH = (
+TEMP_DIR = (
     Mutant(
         "an acceptor answers before it has written to its journal",
         Kind.FULL,
@@ -513,7 +513,7 @@ SCRATCH = (
     Mutant(
         "unsynced data are trusted after their node was started again",
         Kind.FULL,
-        replacing(NodeDisk, "scratch", property(lambda self: self.root / "scratch")),
+        replacing(NodeDisk, "temp_dir", property(lambda self: self.root / "temp_dir")),
         frozenset({"AnswersAreDurable"}),
         50,
     ),

@@ -161,7 +161,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     AnswersStayTrue().check(operations)
     NoReleaseIsRefused().check(operations)
     UnpicklableIsQuarantined().check(operations)
-    outcome.counts["verdicts"] = len(cluster.watch.verdicts)
+    outcome.counts["fault_records"] = len(cluster.watch.fault_records)
     NoStaleTime().check(record)
     TimeFollowsTheClocks().check(record)
     ItemsExpireOnTime().check(operations)

@@ -22,7 +22,7 @@ from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.serving.quarantine_proposals import Verdicts
+from concoord_ray.serving.quarantine_proposals import QuarantineProposer
 from concoord_ray.serving.service import Service
 from concoord_ray.store.idempotency_keys import WaitingKeys
 from concoord_ray.store.object_table import ObjectTable
@@ -533,14 +533,14 @@ GRANTS = (
 
 
 def _completing(change: Any) -> Any:
-    """Let the leader change each verdict before it proposes it."""
-    original = Verdicts._complete
+    """Let the leader change each fault record before it proposes it."""
+    original = QuarantineProposer._complete
 
     def complete(self: Any, fault: Any) -> Any:
-        verdict = original(self, fault)
-        return msgspec.structs.replace(verdict, **change(verdict))
+        record = original(self, fault)
+        return msgspec.structs.replace(record, **change(record))
 
-    return replacing(Verdicts, "_complete", complete)
+    return replacing(QuarantineProposer, "_complete", complete)
 
 
 def _stop_at_timer(*_: Any) -> None:
@@ -594,21 +594,21 @@ QUARANTINES = (
         60,
     ),
     Mutant(
-        "a snapshot that fails leads to no verdict",
+        "a snapshot that fails leads to no fault record",
         Kind.BUGS,
-        replacing(Verdicts, "report", lambda *_: None),
+        replacing(QuarantineProposer, "report", lambda *_: None),
         frozenset({"UnpicklableIsQuarantined", "Liveness"}),
         20,
     ),
     Mutant(
-        "a verdict names an innocent object too",
+        "a fault record names an innocent object too",
         Kind.BUGS,
-        _completing(lambda verdict: {"objects": (*verdict.objects, 1)}),
+        _completing(lambda fault: {"objects": (*fault.objects, 1)}),
         frozenset({"OnlyTheBugIsQuarantined"}),
         10,
     ),
     Mutant(
-        "a verdict skips answered calls, and neither keeps them nor says so",
+        "a fault record skips answered calls, and neither keeps them nor says so",
         Kind.FLAKY,
         _completing(lambda _: {"answered_below": 0, "keeps_calls": False}),
         frozenset({"OnlyTheBugIsQuarantined"}),

@@ -295,7 +295,7 @@ class Scale(NamedTuple):
         """Apply the sizes to all storage within the block."""
         form = (("page_size", self.page_bytes, self.page_bytes), *sqlite_table._FIXED_SETTINGS[1:])
         with (
-            patch.multiple(database, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form),
+            patch.multiple(sqlite_table, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form),
             patch.object(acceptor_storage, "_PURGED_ROWS", self.purged_rows),
         ):
             yield

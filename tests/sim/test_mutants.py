@@ -11,7 +11,7 @@ from typing import cast
 import pytest
 
 from tests.sim.archive_mutants import ARCHIVE, CLOCKS
-from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, SCRATCH, STALLS, VIEWS
+from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, STALLS, TEMP_DIR, VIEWS
 from tests.sim.run import Outcome, run
 from tests.sim.state_machine_mutants import COMPARISONS, GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
 from tests.sim.storage_mutants import STORAGE
@@ -29,7 +29,7 @@ MUTANTS = (
     *VIEWS,
     *DISKS,
     *STORAGE,
-    *SCRATCH,
+    *TEMP_DIR,
     *STALLS,
     *LARGE_VALUES,
     *ARCHIVE,

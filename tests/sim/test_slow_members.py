@@ -21,7 +21,7 @@ from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.executor_process import ExecutorProcess
-from concoord_ray.serving import catching_up
+from concoord_ray.serving import catching_up, leadership_transfer
 from tests.machine.log import calling, creation
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.faults import FaultProfile
@@ -117,7 +117,7 @@ class Loaded(FullStack):
         return any(each.replica.view.has(life.me) and not each.replica.lagging for each in self.leaders)
 
     def slow_links(self) -> list[int]:
-        return [index for index, life in self.replicas.items() if life.role.participant.own_report().slow_link]
+        return [index for index, life in self.replicas.items() if life.role.messenger.own_report().slow_link]
 
     @property
     def leader(self) -> int:
@@ -267,7 +267,7 @@ def test_skipping_ahead_and_making_way_at_every_chance_keep_all_invariants(
     for module, values in (
         (catching_up, {"_HEARTBEATS": 1, "_SKIP_ELECTIONS": 0.3}),
         (election, {"_SAMPLES": 2, "_SAMPLE_S": 0.05, "NEAR_S": 0.0}),
-        (stalls, {"NEAR_S": 0.0, "_MUCH": 1, "_GRACE": 0.1}),
+        (leadership_transfer, {"NEAR_S": 0.0, "_MUCH": 1, "_GRACE": 0.1}),
     ):
         for name, value in values.items():
             monkeypatch.setattr(module, name, value)

@@ -31,7 +31,7 @@ class RestoresAreOfTheirMoment:
 
 
 class RetentionIsADuration:
-    """No link is deleted in a run that is shorter than ``archive_retention_s``."""
+    """No manifest is deleted in a run that is shorter than ``archive_retention_s``."""
 
 
 class WrongClocksStack(ArchivedStack):
@@ -40,7 +40,7 @@ class WrongClocksStack(ArchivedStack):
     def __init__(self, scenario: Scenario, *, full_trace: bool = False) -> None:
         super().__init__(scenario, full_trace=full_trace)
         self._end_at_s, self._has_rival = None, False
-        self.objects.keeps_links = True  # Every moment is to be restored.
+        self.objects.keeps_manifests = True  # Every moment is to be restored.
         #: The right time at which each wall time was read from a clock.
         self._right_ns: dict[int, int] = {}
         #: Moments of the storm: the right time, and the slot below which the leader had executed all.
@@ -68,7 +68,7 @@ class WrongClocksStack(ArchivedStack):
         Process.current = self._rival
         self._chain.prune(self.objects.chain[-1], self.scenario.config.archive_retention_s)
         if key_of(1) not in self.objects.content:
-            raise Broken(RetentionIsADuration(), f"link 1 is deleted after {self.scheduler.now_s:.0f} s")
+            raise Broken(RetentionIsADuration(), f"manifest 1 is deleted after {self.scheduler.now_s:.0f} s")
         decided = sorted(self.watch.slots.decided.items())
         stamps = [each for slot, value in decided for each in readings_in(Segment("", slot, (value,)))]
         for at_ns, applied_slot in self._moments:
@@ -85,9 +85,9 @@ class WrongClocksStack(ArchivedStack):
             counts["refused restores"] += 1
             is_right = all(abs(self._right_ns[each.wall_ns] - each.wall_ns) < SKEW_NS for each in (before, after))
             uncounted_ns = after.wall_ns - before.wall_ns - (after.time_ns or 0) + (before.time_ns or 0)
-            gaps = ((last, link) for last, link in pairwise(self.objects.chain) if link.follows_gap)
+            gaps = ((last, manifest) for last, manifest in pairwise(self.objects.chain) if manifest.follows_gap)
             is_lost = any(
-                last.next_slot <= after.next_slot and before.next_slot < link.next_slot for last, link in gaps
+                last.next_slot <= after.next_slot and before.next_slot < manifest.next_slot for last, manifest in gaps
             )
             if is_right and not is_lost and abs(uncounted_ns) < SKEW_NS / 2 and "ambiguous" in str(error):
                 raise Broken(checker, f"the slots around the moment have the right time, but: {error}") from None

@@ -63,7 +63,7 @@ class Node:
         executor, state = self.executor, self.service.state
         snapshot, faults = executor.save(executor.state.stop_sign)
         if faults:
-            state.failed(str(faults[0]), (), now_s)  # Nothing is quarantined here: verdicts need a supervisor.
+            state.failed(str(faults[0]), (), now_s)  # Nothing is quarantined here: fault records need a supervisor.
         else:
             state.made(Snapshot(executor.next_slot, snapshot), now_s)
             self._schedule.found(executor.next_slot, len(snapshot))  # As if it were on a disk at once.

@@ -111,10 +111,10 @@ def local_ensemble(monkeypatch: pytest.MonkeyPatch, **settings: Any) -> Iterator
     """Run an ensemble to which all handles of this process belong."""
     monkeypatch.setattr(leader_client, "_TICK_INTERVAL_S", 0.002)
     ensemble = LocalEnsemble(**settings)
-    attachment = SimpleNamespace(
+    connection = SimpleNamespace(
         client=ensemble.client, plan=SimpleNamespace(name="here", ensemble=ensemble.client.boot.ensemble)
     )
-    monkeypatch.setattr("concoord_ray.api.handle.attachment_to", lambda *_: attachment)
+    monkeypatch.setattr("concoord_ray.api.handle.connection_to", lambda *_: connection)
     try:
         yield ensemble
     finally:

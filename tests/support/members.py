@@ -62,7 +62,7 @@ class Members:
         self.config = Config(acceptors=acceptors, replicas=replicas, **settings)
         self.name = name
         self.ensemble = os.urandom(16).hex()
-        self.scratch = tempfile.TemporaryDirectory(prefix="concoord-members-")
+        self.temp_dir = tempfile.TemporaryDirectory(prefix="concoord-members-")
         self._secret = os.urandom(32)
         if after is not None:
             self.ensemble = recovered_id(after.ensemble, self.ensemble) if is_recovery else after.ensemble
@@ -93,21 +93,21 @@ class Members:
 
     def begin(self, first_slot: int) -> None:
         """Decide the first view."""
-        voters = tuple(role.participant.me for (kind, _), role in self.roles.items() if kind is Role.ACCEPTOR)
+        voters = tuple(role.messenger.me for (kind, _), role in self.roles.items() if kind is Role.ACCEPTOR)
         replicas = tuple(index for kind, index in self.roles if kind is Role.REPLICA)
         self._loop.call_soon_threadsafe(self._view.set_result, View(0, voters, replicas, first_slot))
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the start parameters of a member or client."""
         return Boot(
-            self.name, self.ensemble, self._secret, self.config, role, index, "concoord", run_id=self.scratch.name[-8:]
+            self.name, self.ensemble, self._secret, self.config, role, index, "concoord", run_id=self.temp_dir.name[-8:]
         )
 
     def start(self, role: Role, index: int) -> None:
         """Start a member, also in the place of one that was stopped."""
 
         async def begin() -> None:
-            place = ProcessInfo("127.0.0.1", "a node", os.getpid(), scratch=self.scratch.name)
+            place = ProcessInfo("127.0.0.1", "a node", os.getpid(), temp_dir=self.temp_dir.name)
             made = self.roles[role, index] = _ROLES[role](self.boot(role, index), place, self)
             await made.start()
 
@@ -146,13 +146,13 @@ class Members:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        self.scratch.cleanup()
+        self.temp_dir.cleanup()
 
     def directory(self) -> Directory:
         """Return the directory of all members."""
 
         async def reports() -> Directory:
-            return Directory(tuple(role.participant.own_report() for role in self.roles.values()))
+            return Directory(tuple(role.messenger.own_report() for role in self.roles.values()))
 
         return self._run(reports())
 
@@ -194,9 +194,9 @@ class Members:
     async def registries(self) -> dict[int, tuple[Address, int]]:
         return Directory(
             tuple(
-                role.participant.own_report()
+                role.messenger.own_report()
                 for (kind, _), role in self.roles.items()
-                if kind is Role.REGISTRY and role.participant._address is not None
+                if kind is Role.REGISTRY and role.messenger._address is not None
             )
         ).registries()
 

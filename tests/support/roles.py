@@ -16,7 +16,7 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.protocol.messages import Burst
 from concoord_ray.roles import messaging
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messaging import Participant
+from concoord_ray.roles.messaging import Messenger
 from concoord_ray.roles.wire import WireMessage
 from tests.support.tuning import TunedConfig
 
@@ -43,7 +43,7 @@ def boot(role: Role, **settings: Any) -> Boot:
 
 def process_info() -> ProcessInfo:
     """Return a node on this machine, with an empty directory for its members' data."""
-    return ProcessInfo("127.0.0.1", "a node", os.getpid(), scratch=tempfile.mkdtemp(dir=_nodes().name))
+    return ProcessInfo("127.0.0.1", "a node", os.getpid(), temp_dir=tempfile.mkdtemp(dir=_nodes().name))
 
 
 @functools.cache
@@ -68,15 +68,15 @@ def no_exit(monkeypatch: pytest.MonkeyPatch) -> None:
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """Messages that the nodes of one ensemble have sent, in order. Clients left by other tests really send theirs."""
     caught: Sent = []
-    really_send = Participant.send
+    really_send = Messenger.send
 
-    def send(speaker: Participant, to: Member, message: WireMessage) -> None:
+    def send(speaker: Messenger, to: Member, message: WireMessage) -> None:
         if speaker.boot.ensemble == ENSEMBLE:
             caught.extend((to, each) for each in one_by_one(message))
         else:
             really_send(speaker, to, message)
 
-    monkeypatch.setattr(Participant, "send", send)
+    monkeypatch.setattr(Messenger, "send", send)
     return caught
 
 

@@ -214,7 +214,7 @@ def test_advance_raises_the_error_of_a_timer(concoord_local: LocalEnsemble) -> N
     assert len(clock.after(0)) == 2
 
 
-def test_a_fault_that_needs_a_verdict_stops_the_ensemble() -> None:
+def test_a_fault_that_needs_a_fault_record_stops_the_ensemble() -> None:
     class Missing:
         def __reduce__(self) -> Any:
             return imported, ("no_such_module",)
@@ -309,7 +309,7 @@ def test_a_method_uses_the_tests_own_mocks(concoord_local: LocalEnsemble, autosp
 
 def test_a_handle_of_a_real_ensemble_does_not_reach_it(monkeypatch: pytest.MonkeyPatch) -> None:
     counter: Any = concoord.Counter.remote()
-    monkeypatch.setitem(ensemble_connection._attachments, "default", counter.concoord_attachment())
+    monkeypatch.setitem(ensemble_connection._connections, "default", counter.concoord_connection())
     with concoord.testing.local(), pytest.raises(concoord.NoSuchObject):
         counter.increment()
 

@@ -150,19 +150,19 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "seed", it.seed)
     monkeypatch.setattr(actors, "announce_view", lambda *_: None)
     monkeypatch.setattr(actors, "kill", it.running.discard)
-    monkeypatch.setattr(actors, "delete_scratch", lambda _: None)
+    monkeypatch.setattr(actors, "delete_temp_data", lambda _: None)
     monkeypatch.setattr(actors, "save_storage", lambda _: None)
     monkeypatch.setattr(actors, "all_names", it.all_names)
     monkeypatch.setattr(actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(actors, "group_names", lambda _: [])
-    monkeypatch.setattr(recovery, "find_in_scratch", lambda _, known: known)
+    monkeypatch.setattr(recovery, "find_in_temp_dirs", lambda _, known: known)
     monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
     monkeypatch.setattr(desired_state, "detach", lambda _: None)
     for module in (ensemble, recovery):
         monkeypatch.setattr(module, "detach", lambda *_: None)
         monkeypatch.setattr(
-            module, "attachment_to", lambda name, *_: SimpleNamespace(client=client, plan=gcs.find_plan(name))
+            module, "connection_to", lambda name, *_: SimpleNamespace(client=client, plan=gcs.find_plan(name))
         )
     return it
 

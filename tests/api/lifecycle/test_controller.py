@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import ChainLink, LinkKind, RunInfo
+from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, OwnershipState, Reason
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Run
@@ -46,7 +46,7 @@ def config(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 def written_by(config: Config, owner: RunInfo) -> Chain:
     chain = Chain(config.archive, "default")
-    chain.append(ChainLink(1, LinkKind.CLAIM, owner, 0, 0, 0), None)
+    chain.append(Manifest(1, ManifestKind.CLAIM, owner, 0, 0, 0), None)
     return chain
 
 
@@ -81,7 +81,7 @@ def test_a_controller_that_dies_while_it_replaces_a_vanished_owner_goes_on_after
     cluster.at(point, die)
     with pytest.raises(Death):
         work(guest)
-    run, last = work(guest), chain.end().link
+    run, last = work(guest), chain.end().manifest
     assert run is not None
     assert (run.is_owner, run.plan.run_id, last.number) == (True, last.owner.run_id, 2)
     assert run.plan.ensemble != OTHER_OWNER.ensemble

@@ -12,7 +12,7 @@ import pytest
 from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
-from concoord_ray.caller.ensemble_connection import attachment_to
+from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.config import Config
@@ -60,7 +60,7 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    "use", [init, shutdown, status, recover, attachment_to, drain_a_node], ids=lambda use: use.__name__
+    "use", [init, shutdown, status, recover, connection_to, drain_a_node], ids=lambda use: use.__name__
 )
 def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster, use: Callable[[str], object]) -> None:
     """Its record says nothing of its standing, so a shutdown would not wait for its archive."""
@@ -80,7 +80,7 @@ def test_attaching_to_an_ensemble_that_is_being_stopped_fails() -> None:
     """The error does not say that there is no such ensemble, since its name is still listed."""
     gcs.mark_ending(begun(plan_of()))
     with pytest.raises(ConfigurationError, match="'here' is being stopped"):
-        attachment_to("here")
+        connection_to("here")
 
 
 @pytest.mark.parametrize(("first", "second"), [(gcs.mark_running, gcs.give_up), (gcs.give_up, gcs.mark_running)])

@@ -37,8 +37,8 @@ def attach(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Callable[[Plan]
     """Attach this process to a run. It has no reconciler, so no resize ends."""
 
     def attach(plan: Plan) -> None:
-        attachment = SimpleNamespace(plan=plan, client=SimpleNamespace(call=lambda *_, **__: None))
-        monkeypatch.setattr(resizing, "attachment_to", lambda *_: attachment)
+        connection = SimpleNamespace(plan=plan, client=SimpleNamespace(call=lambda *_, **__: None))
+        monkeypatch.setattr(resizing, "connection_to", lambda *_: connection)
 
     return attach
 

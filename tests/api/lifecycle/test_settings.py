@@ -42,7 +42,7 @@ def test_arguments_come_before_variables(monkeypatch: pytest.MonkeyPatch, select
     ],
 )
 def test_a_variable_that_prevents_a_start_is_named(monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
-    monkeypatch.setattr(decorator, "find_attachment", lambda _: None)
+    monkeypatch.setattr(decorator, "find_connection", lambda _: None)
     monkeypatch.setenv(f"CONCOORD_{name}", value)
     with pytest.raises(ConfigurationError, match=f"CONCOORD_{name}"):
         decorator.attach_or_init("here")

@@ -220,7 +220,7 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
 ) -> None:
     """Whether it begins just after the name was freed, or while the actors are listed."""
     ensemble.init("here", storage="/x")
-    where = records if function == "erase" else actors
+    where = gcs if function == "erase" else actors
     really = getattr(where, function)
 
     def slowly(*of: Any) -> Any:
@@ -262,6 +262,6 @@ def test_it_is_soon_said_why_there_is_no_leader(
             raise error
 
     client = SimpleNamespace(is_gone=False, wait_until_open=wait_until_open, call=lambda *_, **__: None)
-    monkeypatch.setattr(ensemble, "attachment_to", lambda *_: SimpleNamespace(client=client))
+    monkeypatch.setattr(ensemble, "connection_to", lambda *_: SimpleNamespace(client=client))
     ensemble.init("here")
     assert caplog.text.count("its acceptors are gone") == 1
