@@ -144,9 +144,7 @@ def wait_until_healthy(head: Machine, without: str = "") -> dict[str, Any]:
             return None
         return status if len(members(status) - {without}) == 3 else None
 
-    found = until(look, PATIENCE_S, interval_s=1.0)
-    assert found is not None
-    return found
+    return until(look, PATIENCE_S, interval_s=1.0)
 
 
 @contextlib.contextmanager

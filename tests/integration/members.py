@@ -22,9 +22,7 @@ def await_all_alive(name: str) -> EnsembleStatus:
         members = (*status.replicas, *status.acceptors, *status.registries, *status.gateways)
         return status if status.leader is not None and all(member.alive for member in members) else None
 
-    found = until(look)
-    assert found is not None
-    return found
+    return until(look)
 
 
 def await_full_strength(name: str) -> EnsembleStatus:
@@ -35,9 +33,7 @@ def await_full_strength(name: str) -> EnsembleStatus:
         members = (*status.replicas, *status.acceptors)
         return status if status.leader and all(each.alive and each.in_view for each in members) else None
 
-    found = until(look)
-    assert found is not None
-    return found
+    return until(look)
 
 
 def kill(member: MemberStatus | None) -> None:
@@ -98,6 +94,4 @@ def await_restart(name: str, role: str, old: MemberStatus) -> MemberStatus:
         members: tuple[MemberStatus, ...] = getattr(concoord.status(name), role)
         return next((m for m in members if m.index == old.index and m.alive and m.pid != old.pid), None)
 
-    found = until(look)
-    assert found is not None
-    return found
+    return until(look)

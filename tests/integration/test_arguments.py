@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,8 +12,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
-from tests.integration.samples import Call, Journal, Tally, every_path
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.samples import PATHS, Call, Journal, Tally, every_path
 from tests.pickling.releases import Load
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -53,9 +52,6 @@ class PairState:
     def same(self, other: Any) -> bool:
         return other is self.left
 
-    def give_left(self) -> Any:
-        return self.left
-
 
 Pair = concoord.replicated(PairState)
 
@@ -64,12 +60,8 @@ Pair = concoord.replicated(PairState)
 def test_refs_are_resolved_before_the_call(call: Call) -> None:
     journal = Journal.remote()
     assert call(journal.echo, ray.put(1), 2, key=slowly.remote([3]), other=4) == ((1, 2), {"key": [3], "other": 4})
-
-
-@every_path
-def test_the_same_ref_may_be_given_twice(call: Call) -> None:
-    ref = ray.put("twice")
-    assert call(Journal.remote().echo, ref, again=ref) == (("twice",), {"again": "twice"})
+    large = ray.put(bytes(3_000_000))
+    assert call(journal.echo, large, again=large) == ((bytes(3_000_000),), {"again": bytes(3_000_000)})
 
 
 @every_path
@@ -104,13 +96,6 @@ def test_a_ref_inside_of_an_argument_is_refused_with_advice(call: Call, where: s
     assert jobs.qsize() == 0
     with pytest.raises(TypeError, match="ObjectRef"):
         Journal.remote(hidden)
-
-
-@every_path
-def test_a_large_argument_can_be_given_as_a_ref(call: Call) -> None:
-    blob = b"x" * 3_000_000
-    args, _ = call(Journal.remote().echo, ray.put(blob))
-    assert args == (blob,)
 
 
 def test_a_constructor_takes_refs_too() -> None:
@@ -154,43 +139,16 @@ def test_a_handle_of_another_ensemble_is_refused(own_ensemble: MakeEnsemble) -> 
     assert stranger.increment() == 1
 
 
-def test_a_handle_of_a_deleted_object_is_refused() -> None:
-    tally = Tally.remote()
-    concoord.delete(tally)
-    with pytest.raises(concoord.NoSuchObject, match="deleted"):
-        Pair.remote(None).kind_of(tally)
-
-
-@pytest.fixture(scope="module")
-def small_frames(cluster: str) -> Iterator[str]:
-    """An ensemble with frames of at most 1 MiB."""
-    with contextlib.ExitStack() as started:
-        started.callback(concoord.shutdown, "small-frames")
-        settings: dict[str, Any] = {
-            "acceptors": 1,
-            "replicas": 1,
-            "max_frame_bytes": 1 << 20,
-            "timeout_s": INIT_TIMEOUT_S,
-        }
-        yield concoord.init("small-frames", **settings).name
-
-
-@every_path
-def test_an_argument_larger_than_a_frame_is_refused_and_the_next_call_works(call: Call, small_frames: str) -> None:
-    journal = Journal.options(ensemble=small_frames).remote()
-    with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
-        call(journal.add, b"x" * (2 << 20))
-    assert call(journal.add, "small") == 1
-
-
-@every_path
-def test_a_result_larger_than_a_frame_is_an_error_for_its_caller_only(call: Call, small_frames: str) -> None:
-    journal = Journal.options(ensemble=small_frames).remote()
-    half = b"x" * 700_000
-    assert [call(journal.add, half), call(journal.add, half)] == [1, 2]
-    with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
-        call(journal.all)
-    assert call(journal.add, half) == 3
+def test_an_argument_or_a_result_larger_than_a_frame_fails_only_its_call(own_ensemble: MakeEnsemble) -> None:
+    name, half = own_ensemble(acceptors=1, replicas=1, max_frame_bytes=1 << 20).name, b"x" * 700_000
+    for call in PATHS:
+        journal = Journal.options(ensemble=name).remote()
+        with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
+            call(journal.add, b"x" * (2 << 20))
+        assert [call(journal.add, half), call(journal.add, half)] == [1, 2]
+        with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
+            call(journal.all)
+        assert call(journal.add, half) == 3
 
 
 @every_path

@@ -1,4 +1,4 @@
-"""Connections without the ensemble's secret are refused and logged, and their data never unpickled."""
+"""Connections without the secret are refused and logged, and no invalid data are unpickled or end a member."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import pickle
 import secrets
 import socket
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +17,17 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from concoord_ray.cluster import gcs
-from concoord_ray.net.connection import Connection
+from concoord_ray.errors import Unauthorized
 from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.commands import Entry
+from concoord_ray.protocol.messages import KeepAlive, Read, Request
+from concoord_ray.roles.wire import encode
 from tests.integration.members import await_all_alive
 from tests.integration.samples import Tally
-from tests.integration.waiting import until
+from tests.integration.waiting import until, until_async
+from tests.net.ends import MAX_FRAME_BYTES, Recorder
 from tests.support.ray_private import session_directory, worker_logs
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -69,54 +74,53 @@ def test_data_without_a_handshake_are_refused_and_never_unpickled(index: int, tm
     assert (tally.increment(), ray.get(tally.increment.remote())) == (1, 2)
 
 
-def test_the_wrong_secret_is_refused() -> None:
-    plan = gcs.find_plan("default")
-    assert plan is not None
-    for member in members():
-        assert member.address is not None
-        assert member.incarnation is not None
-        assert "Unauthorized" in asyncio.run(refusal(plan.ensemble, secrets.token_bytes(32), member))
-        until(lambda member=member: "unauthorized" in logged(member))  # type: ignore[misc]
-
-
-def test_the_right_secret_is_accepted() -> None:
-    """The control for the test above: only the secret differs."""
-    plan = gcs.find_plan("default")
-    assert plan is not None
-    for member in members():
-        assert asyncio.run(refusal(plan.ensemble, plan.secret, member)) == ""
-
-
-def stranger_of(ensemble: str) -> PeerIdentity:
-    """Return an invented client identity."""
-    return PeerIdentity(ensemble, Member(Role.CLIENT, 0, secrets.randbits(63)))
-
-
-class Silent:
-    """A handler that does nothing."""
-
-    def opened(self, connection: Connection) -> None:
-        """See ``Handler``."""
-
-    def received(self, connection: Connection, payloads: list[Any]) -> None:
-        """See ``Handler``."""
-
-    def closed(self, connection: Connection, error: Exception | None) -> None:
-        """See ``Handler``."""
-
-
-async def refusal(ensemble: str, secret: bytes, member: MemberStatus) -> str:
-    """Connect to a member with a secret. Return the name of the error, empty if the member accepts."""
+async def dial(member: MemberStatus, secret: bytes | None = None, payloads: Sequence[bytes] = ()) -> Exception | None:
+    """Connect to a member, by default with the ensemble's secret, and send payloads. Return its refusal."""
     plan = gcs.find_plan("default")
     assert plan is not None
     assert member.address is not None
     assert member.incarnation is not None
+    handler, stranger = Recorder(), PeerIdentity(plan.ensemble, Member(Role.CLIENT, 0, secrets.randbits(63)))
     expected = Member(Role(member.role), member.index, member.incarnation)
-    dialer = Dialer(stranger_of(ensemble), secret, plan.config.max_frame_bytes, Silent(), expected)
+    dialer = Dialer(stranger, secret or plan.secret, MAX_FRAME_BYTES, handler, expected)
     dialer.dial(member.address)
     try:
-        await asyncio.to_thread(until, lambda: dialer.connection or dialer.refusal)
-        return "" if dialer.connection else type(dialer.refusal).__name__
+        await until_async(lambda: dialer.refusal or handler.connections)
+        for payload in payloads:
+            handler.connections[0].send(payload)
+        await asyncio.sleep(0.1)
+        return dialer.refusal
     finally:
         dialer.close()
         await dialer.wait_closed()
+
+
+def test_only_the_right_secret_is_accepted() -> None:
+    for member in members():
+        assert asyncio.run(dial(member)) is None
+        assert isinstance(asyncio.run(dial(member, secrets.token_bytes(32))), Unauthorized)
+        until(lambda member=member: "unauthorized" in logged(member))  # type: ignore[misc]
+
+
+def test_members_survive_invalid_messages_after_a_valid_handshake() -> None:
+    nonsense = [
+        b"\xff" * 100,
+        b"\xc1",
+        b"\x93\x14\x00",
+        b"\x80\x05K\x01.",
+        secrets.token_bytes(4096),
+        encode(Request(Entry(12345, 1, (), b"\xff\xff"))),
+        encode(Request(Entry(0, 77, (), b""))),
+        encode(Request(Entry(0, 0, ((5, 3), (1, 1 << 62)), secrets.token_bytes(64)))),
+        encode(Read(Entry(0, -1, (), b"\xc1"))),
+        encode(Read(Entry(1, -1, (), secrets.token_bytes(10)))),
+        encode(KeepAlive(99, 0)),
+    ]
+    before = await_all_alive("default")
+    for member in (*before.replicas, *before.acceptors):
+        assert asyncio.run(dial(member, payloads=nonsense)) is None
+    assert Tally.remote().increment() == 1
+    after = await_all_alive("default")
+    assert {each.pid for each in (*after.replicas, *after.acceptors)} == {
+        each.pid for each in (*before.replicas, *before.acceptors)
+    }

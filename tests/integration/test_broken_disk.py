@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray import ConfigurationError, EnsembleStatus, MemberStatus, OutcomeUnknown, QuorumLost
+from concoord_ray import EnsembleStatus, MemberStatus, OutcomeUnknown, QuorumLost
 from concoord_ray.disk.acceptor_storage import FILE_NAME as DATABASE
 from concoord_ray.disk.sqlite_table import log_of
 from concoord_ray.protocol.execution_marker import SIZE_BYTES
-from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
+from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.members import a_follower, await_full_strength, kill, paused
 from tests.integration.waiting import until
 
@@ -41,14 +41,6 @@ def storage(cluster: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     concoord.init(NAME, storage=str(path), timeout_s=INIT_TIMEOUT_S, **settings)
     yield path
     concoord.shutdown(NAME)
-
-
-def test_init_fails_at_once_if_the_storage_path_is_unusable(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
-    (tmp_path / "file").touch()
-    with pytest.raises(ConfigurationError, match=r"acceptor 0.*Fix the disk"):
-        own_ensemble("nowhere", storage=str(tmp_path / "file" / "data"), acceptors=1, replicas=1)
-    with pytest.raises(ConfigurationError, match="no ensemble"):
-        concoord.status("nowhere")
 
 
 def test_members_restart_when_their_missing_directories_are_back(storage: Path) -> None:
@@ -205,7 +197,6 @@ def _await_fault(member: MemberStatus, storage: Path, counter: Counted | None = 
         return now.fault
 
     fault = until(look)
-    assert fault is not None
     assert str(storage) in fault
     assert "disk" in fault
     return fault

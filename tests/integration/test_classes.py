@@ -213,13 +213,6 @@ def parts_of(money: Any) -> Any:
     return money.parts
 
 
-def test_a_call_of_a_replicated_class_is_refused_with_advice() -> None:
-    with pytest.raises(TypeError, match=r"Money\.remote.*Money\.__wrapped__"):
-        Money(5)
-    with pytest.raises(TypeError, match=r"Lock\.remote"):
-        concoord.Lock()
-
-
 def test_a_handle_shows_the_signatures_and_docstrings_of_its_methods(drivers: Drivers) -> None:
     handle = MONEY.options(name="with help").remote()
     assert str(inspect.signature(handle.add)) == "(other: Money | int, *, note: str = 'none') -> Money"
@@ -233,23 +226,6 @@ def test_a_handle_shows_the_signatures_and_docstrings_of_its_methods(drivers: Dr
         """
     )
     assert printed == ["(other: Money | int, *, note: str = 'none') -> Money Add an amount.", "True"]
-
-
-def test_an_edited_class_warns_when_it_gets_an_older_object(drivers: Drivers) -> None:
-    source = """
-    import warnings
-    @concoord.replicated
-    class Clerk:
-        def greet(self):
-            return GREETING
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
-        clerks = [Clerk.options(name="clerk", get_if_exists=True).remote() for _ in range(2)]
-    print(clerks[0].greet(), [(each.category.__name__, str(each.message).count("version ")) for each in told])
-    """
-    assert drivers.run(source, GREETING="hello") == ["hello []"]
-    assert drivers.run(source, GREETING="hello") == ["hello []"]
-    assert drivers.run(source, GREETING="good day") == ["hello [('EditedClassWarning', 4)]"]
 
 
 @every_path

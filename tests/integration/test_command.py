@@ -19,11 +19,12 @@ TIMEOUT_S = 90
 
 
 def command(cluster: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run a ``concoord`` command to its end; leave out what Ray prints in every driver."""
+    """Run a ``concoord`` command to its end, without a terminal; leave out what Ray prints in every driver."""
     done = subprocess.run(
         [sys.executable, "-m", "concoord_ray", *arguments, "--address", cluster],
         cwd=Path(concoord.__file__).parents[1],
         env=os.environ | environment,
+        stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
         timeout=TIMEOUT_S,
@@ -91,7 +92,7 @@ def test_commands_back_up_resize_and_recover_an_ensemble(cluster: str, tmp_path:
 
 
 def test_commands_fail_for_a_missing_ensemble(cluster: str) -> None:
-    for subcommand in ("status", "ls", "shutdown", "resize --acceptors 1", "backup file"):
+    for subcommand in ("status", "ls", "shutdown", "resize --acceptors 1", "backup file", "ps", "web"):
         done = command(cluster, *subcommand.split(), "--name", "nowhere")
         assert done.returncode == 2
         assert "no ensemble called 'nowhere'" in done.stderr

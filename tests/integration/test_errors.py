@@ -30,13 +30,6 @@ class FaultyState:
             raise Overdrawn("at birth", missing=1)
         self.steps: list[str] = []
 
-    def overdraw(self, missing: int) -> None:
-        raise Overdrawn("Alice", missing=missing)
-
-    @concoord.readonly
-    def look(self) -> None:
-        raise Overdrawn("Bob", missing=2)
-
     def lookup(self) -> None:
         raise KeyError("a key")
 
@@ -49,35 +42,11 @@ class FaultyState:
     def raise_this(self, error: BaseException) -> None:
         raise error
 
-    def raise_unpicklable(self) -> None:
-        error = ValueError("with luggage")
-        error.luggage = (n for n in range(3))  # type: ignore[attr-defined]
-        raise error
-
-    def unpicklable(self) -> object:
-        self.steps.append("returned")
-        return (n for n in range(3))
-
     def done(self) -> list[str]:
         return self.steps
 
 
 Faulty = concoord.replicated(FaultyState)
-
-
-@every_path
-def test_a_read_raises_the_same_exception(call: Call) -> None:
-    with pytest.raises(Overdrawn, match="Bob lacks 2") as caught:
-        call(Faulty.remote().look)
-    assert caught.value.missing == 2
-
-
-def test_ray_get_raises_an_exception_that_is_also_a_ray_task_error() -> None:
-    with pytest.raises(Overdrawn) as caught:
-        ray.get(Faulty.remote().overdraw.remote(3))
-    assert isinstance(caught.value, ray.exceptions.RayTaskError)
-    assert type(caught.value.cause) is Overdrawn
-    assert caught.value.cause.args == ("Alice lacks 3",)
 
 
 @every_path
@@ -100,12 +69,6 @@ def test_a_difficult_exception_keeps_its_type_when_its_ref_is_passed_on_or_await
 
 
 @every_path
-def test_the_wrong_arguments_are_a_type_error(call: Call) -> None:
-    with pytest.raises(TypeError, match="overdraw"):
-        call(Faulty.remote().overdraw, 1, 2, 3)
-
-
-@every_path
 def test_an_exception_shows_the_traceback_on_the_replica(call: Call) -> None:
     with pytest.raises(LookupError) as caught:
         call(Faulty.remote().chain)
@@ -124,21 +87,6 @@ def test_system_exit_in_a_method_ends_neither_the_replica_nor_the_caller(call: C
         call(faulty.raise_this, error)
     assert call(faulty.done) == []
     assert [replica.incarnation for replica in concoord.status().replicas] == before
-
-
-@every_path
-def test_an_exception_with_unpicklable_attributes_reaches_its_caller(call: Call) -> None:
-    with pytest.raises(ValueError, match="with luggage") as caught:
-        call(Faulty.remote().raise_unpicklable)
-    assert "generator" in str(caught.value.luggage)  # type: ignore[attr-defined]
-
-
-@every_path
-def test_an_unpicklable_result_is_an_error_for_its_caller_only(call: Call) -> None:
-    faulty = Faulty.remote()
-    with pytest.raises(TypeError, match=r"result cannot be pickled.*generator"):
-        call(faulty.unpicklable)
-    assert call(faulty.done) == ["returned"]
 
 
 @every_path

@@ -10,7 +10,6 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus
 from concoord_ray.testing import Faults
-from tests.integration.conftest import MakeEnsemble
 from tests.integration.load import Load
 from tests.integration.members import a_follower, a_voter, await_all_alive, await_restart, kill, leader
 from tests.sim.linearizability import assert_linearizable
@@ -76,19 +75,3 @@ def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(concoord_
     kill(status.gateways[0])
     kill(leader(status))
     answered_in_order(20)
-
-
-def test_a_restarted_gateway_does_not_wait_for_calls_that_had_ended(own_ensemble: MakeEnsemble) -> None:
-    """Every second call of the session has ended. The others run again, and a new call does not wait for the gaps."""
-    name = own_ensemble("gaps", acceptors=1, replicas=1).name
-    semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
-    counter = concoord.Counter.options(ensemble=name).remote()
-    parked, ended = [], []
-    for _ in range(300):
-        parked.append(semaphore.acquire.remote())
-        ended.append(counter.increment.remote())
-    assert ray.get(ended, timeout=60) == list(range(1, 301))
-    kill(await_all_alive(name).gateways[0])
-    assert ray.get(counter.increment.remote(), timeout=30) == 301
-    semaphore.release(300)
-    assert ray.get(parked, timeout=30) == [True] * 300

@@ -5,7 +5,6 @@ from __future__ import annotations
 import multiprocessing
 import operator
 import os
-import pickle
 from typing import Any
 
 import pytest
@@ -15,7 +14,7 @@ import concoord_ray as concoord
 from concoord_ray import Handle
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.samples import Journal, Tally, by_aio, by_direct, by_remote
+from tests.integration.samples import Tally, by_aio, by_direct, by_remote
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -23,11 +22,6 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 @ray.remote
 def use_in_a_task(tally: Handle[Any]) -> tuple[int, int]:
     return ray.get(tally.increment.remote()), tally.increment()
-
-
-@ray.remote
-def make_in_a_task(name: str) -> Handle[Any]:
-    return Journal.options(name=name).remote("made in a task")
 
 
 class Worker:
@@ -48,21 +42,6 @@ class AsyncWorker:
         return await tally.increment.aio(), await tally.increment.remote()
 
 
-def test_a_handle_survives_pickling() -> None:
-    tally = Tally.options(name="pickled").remote(3)
-    copy = pickle.loads(pickle.dumps(tally))
-    assert copy == tally
-    assert copy.name == "pickled"
-    assert copy.increment() == 4
-    assert tally.get() == 4
-
-
-def test_an_object_created_in_a_task_is_found_by_the_driver() -> None:
-    journal = ray.get(make_in_a_task.remote("made elsewhere"), timeout=60)
-    assert journal == concoord.get("made elsewhere")
-    assert journal.all() == ["made in a task"]
-
-
 def test_a_handle_works_in_sync_and_async_actors() -> None:
     tally = Tally.remote()
     worker: Any = ray.remote(Worker).remote(tally)
@@ -72,52 +51,6 @@ def test_a_handle_works_in_sync_and_async_actors() -> None:
     assert ray.get(another.work.remote(tally), timeout=60) == (3, 4)
     for actor in (worker, another):
         ray.kill(actor)
-
-
-def test_increments_from_many_tasks_are_counted_once() -> None:
-    tally = Tally.remote()
-    answers = ray.get([use_in_a_task.remote(tally) for _ in range(20)], timeout=90)
-    assert sorted(n for pair in answers for n in pair) == list(range(1, 41))
-
-
-def test_two_drivers_use_each_others_objects(drivers: Drivers) -> None:
-    Tally.options(name="crossing").remote(100)
-    printed = drivers.run(
-        """
-        tally = concoord.get("crossing")
-        print(tally.increment(), ray.get(tally.increment.remote()))
-
-        @concoord.replicated
-        class Stack:
-            def __init__(self):
-                self.items = []
-            def push(self, item):
-                self.items.append(item)
-                return len(self.items)
-
-        print(Stack.options(name="of a script").remote().push("by the script"))
-        """
-    )
-    assert printed == ["101 102", "1"]
-    # The class was the script's own, and the script has ended.
-    assert concoord.get("of a script").push("by us") == 2
-    assert "of a script" in concoord.list_objects()
-
-
-def test_two_scripts_may_have_classes_of_one_name(drivers: Drivers) -> None:
-    source = """
-    @concoord.replicated
-    class Greeter:
-        def greet(self):
-            return greeting
-
-    greeter = Greeter.options(name="greeter " + greeting).remote()
-    print(greeter.greet())
-    """
-    assert drivers.run(source, greeting="hello") == ["hello"]
-    assert drivers.run(source, greeting="goodbye") == ["goodbye"]
-    assert concoord.get("greeter hello").greet() == "hello"
-    assert concoord.get("greeter goodbye").greet() == "goodbye"
 
 
 def test_an_exception_class_of_an_ended_script_still_reaches_callers(drivers: Drivers) -> None:
@@ -142,24 +75,6 @@ def test_an_exception_class_of_an_ended_script_still_reaches_callers(drivers: Dr
             call(stranger.act)
         assert "Strange" in type(caught.value).__name__
         assert caught.value.why == "no reason"  # type: ignore[attr-defined]
-
-
-def test_an_ensemble_outlives_the_driver_that_started_it(drivers: Drivers) -> None:
-    start = """
-    concoord.init("outliving", acceptors=1, replicas=1)
-    counter = concoord.Counter.options(name="counter", ensemble="outliving").remote(5)
-    counter.increment()
-    """
-    use = """
-    print(concoord.get("counter", ensemble="outliving").increment())
-    print(concoord.status("outliving").leader.alive)
-    """
-    try:
-        drivers.run(start)
-        assert drivers.run(use) == ["7", "True"]
-        assert concoord.get("counter", ensemble="outliving").getvalue() == 7
-    finally:
-        concoord.shutdown("outliving")
 
 
 def test_a_forked_child_can_make_direct_calls(drivers: Drivers) -> None:

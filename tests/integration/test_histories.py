@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
-import signal
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +17,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import Handle
 from concoord_ray.testing import Faults
+from tests.integration.members import kill
 from tests.integration.waiting import until
 from tests.sim import models
 from tests.sim.call_history import CallHistory
@@ -100,10 +99,7 @@ def test_locks_and_semaphores_are_linearizable_when_the_leader_dies(concoord_fau
         with ThreadPoolExecutor(WORKERS) as pool:
             working = [pool.submit(recorder.work, worker) for worker in range(WORKERS)]
             until(lambda r=recorder: r.rounds > WORKERS * ROUNDS // 4, interval_s=0.001)  # type: ignore[misc]
-            leader = until(lambda: ensemble.status().leader)
-            assert leader is not None
-            assert leader.pid is not None
-            os.kill(leader.pid, signal.SIGKILL)
+            kill(until(lambda: ensemble.status().leader))
             for each in working:
                 each.result(timeout=WAIT_S)
         operations = recorder.history.operations()

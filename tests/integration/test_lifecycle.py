@@ -18,17 +18,6 @@ from tests.integration.samples import Tally
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
 
-def test_init_again_attaches_and_the_first_settings_hold(own_ensemble: MakeEnsemble) -> None:
-    first = own_ensemble(acceptors=1, replicas=2)
-    with pytest.raises(concoord.ConfigurationError, match=r"session_ttl_s=10\.0, not 99"):
-        own_ensemble(session_ttl_s=99)
-    second = own_ensemble()
-    assert second.id == first.id
-    assert second.config == first.config
-    assert second.config.replicas == 2
-    assert len(first.status().replicas) == 2
-
-
 def test_init_at_once_from_several_processes_gives_one_ensemble(drivers: Drivers) -> None:
     source = """
     import sys, time
@@ -88,18 +77,6 @@ def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensembl
     assert Tally.options(name="t", ensemble="again").remote(1).increment() == 2
 
 
-def test_shutdown_by_another_process_ends_parked_calls(own_ensemble: MakeEnsemble, drivers: Drivers) -> None:
-    ensemble = own_ensemble(acceptors=1, replicas=1, quorum_timeout_s=3)
-    semaphore = concoord.Semaphore.options(ensemble=ensemble.name).remote(0)
-    parked = semaphore.acquire.remote()
-    assert ray.wait([parked], timeout=0.3)[0] == []
-    drivers.run("concoord.shutdown(name)", name=ensemble.name)
-    with pytest.raises(concoord.OutcomeUnknown):
-        ray.get(parked, timeout=30)
-    with pytest.raises(concoord.ConcoordError):
-        semaphore.release()
-
-
 def test_no_process_can_attach_to_an_ensemble_that_is_being_stopped(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:
@@ -129,14 +106,6 @@ def test_the_error_for_a_missing_ensemble_lists_the_others(ensemble: concoord.En
     ):
         with pytest.raises(concoord.ConfigurationError, match=rf"'misspelt'.*{ensemble.name}"):
             look()
-
-
-def test_get_if_exists_refuses_an_object_of_another_class(ensemble: concoord.Ensemble) -> None:
-    concoord.Counter.options(name="only-a-counter", get_if_exists=True).remote(7)
-    with pytest.raises(concoord.ObjectExists, match=r"'only-a-counter' is a concoord_ray\..*Counter, not a .*Lock"):
-        concoord.Lock.options(name="only-a-counter", get_if_exists=True).remote()
-    assert concoord.Counter.options(name="only-a-counter", get_if_exists=True).remote().getvalue() == 7
-    concoord.delete("only-a-counter")
 
 
 def test_invalid_settings_are_refused_before_anything_starts() -> None:

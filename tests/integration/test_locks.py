@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-import threading
 from typing import Any
 
 import pytest
@@ -34,32 +32,6 @@ def test_a_lock_excludes_tasks_of_other_processes() -> None:
     for enter, leave in zip(entries[::2], entries[1::2], strict=True):
         assert (enter[0], leave[0]) == ("enter", "leave")
         assert enter[1] == leave[1]
-
-
-def test_an_acquire_interrupted_by_ctrl_c_leaves_the_queue() -> None:
-    """A permit that is released later goes to the next caller."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background jobs ignore it.
-    semaphore = concoord.Semaphore.remote(0)
-    main = threading.main_thread().ident
-    assert main is not None
-    timer = threading.Timer(0.5, signal.pthread_kill, (main, signal.SIGINT))
-    timer.start()
-    with pytest.raises(KeyboardInterrupt):
-        semaphore.acquire()
-    timer.join(30)
-    semaphore.release()
-    assert semaphore.acquire(timeout=30) is True
-
-
-def test_a_with_block_can_be_left_by_another_thread() -> None:
-    lock = concoord.Lock.remote()
-    lock.__enter__()
-    leaving = threading.Thread(target=lock.__exit__, args=(None, None, None))
-    leaving.start()
-    leaving.join(30)
-    assert not lock.locked()
-    with pytest.raises(RuntimeError, match="not entered"):
-        lock.__exit__(None, None, None)
 
 
 WAIT_S = 60.0

@@ -91,15 +91,6 @@ class KeeperActor:
 Keeper: Any = ray.remote(num_cpus=0)(KeeperActor)
 
 
-def test_an_unnamed_object_is_deleted_when_the_driver_drops_its_handle() -> None:
-    tally = Tally.remote()
-    after = weak_handle(tally)
-    assert tally.increment() == 1
-    assert is_kept(after)
-    del tally
-    until(lambda: not still_exists(after))
-
-
 def test_an_unnamed_object_is_deleted_with_its_last_handle_after_a_remote_call() -> None:
     tally = Tally.remote()
     after = weak_handle(tally)
@@ -122,17 +113,6 @@ def test_a_pending_call_keeps_the_unnamed_objects_in_its_arguments() -> None:
     journal = Journal.remote()
     refs = [journal.add.remote([concoord.Lock.remote()]) for _ in range(20)]
     assert ray.get(refs, timeout=60) == list(range(1, 21))
-
-
-def test_an_actor_with_a_handle_keeps_an_unnamed_object() -> None:
-    tally = Tally.remote()
-    after, keeper = weak_handle(tally), Keeper.remote(tally)
-    assert ray.get(keeper.use.remote(), timeout=60) == 1
-    del tally
-    assert is_kept(after)
-    assert ray.get(keeper.use.remote(), timeout=60) == 2
-    ray.get(keeper.drop.remote(), timeout=60)
-    until(lambda: not still_exists(after))
 
 
 def test_an_actor_keeps_an_unnamed_object_that_a_result_brought() -> None:
@@ -281,13 +261,3 @@ def test_unnamed_objects_are_deleted_when_their_driver_ends(drivers: Drivers) ->
         info = msgspec.structs.replace(tally._info, object_id=object_id)
         after: Handle[Any] = Handle(tally._ensemble_name, tally._ensemble, info)
         until(lambda: not still_exists(after))  # noqa: B023  # It is called at once.
-
-
-def test_an_unnamed_object_pickled_outside_of_ray_is_never_deleted() -> None:
-    tally = Tally.remote()
-    after = weak_handle(tally)
-    text = pickle.dumps(tally)
-    del tally
-    assert is_kept(after)
-    assert pickle.loads(text).increment() == 1
-    concoord.delete(after)

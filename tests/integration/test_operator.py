@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import subprocess
@@ -20,37 +19,18 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.cli import SUBCOMMANDS, main
 from concoord_ray.protocol.reports import ObjectUse
+from tests.integration.drivers import ROOT
+from tests.integration.test_command import TIMEOUT_S, command
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ensemble")]
-
-TIMEOUT_S = 90
-ROOT = Path(concoord.__file__).parents[1]
-
-
-def concoord_command(cluster: str, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", "concoord_ray", *arguments, "--address", cluster]
-
-
-def run(cluster: str, *arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end, without a terminal."""
-    return subprocess.run(
-        concoord_command(cluster, *arguments),
-        cwd=ROOT,
-        env=os.environ | environment,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
 
 
 @contextmanager
 def running(cluster: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
     """Run a command until the block ends, and stop it by Ctrl-C."""
-    command = concoord_command(cluster, *arguments)
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+    line = [sys.executable, "-m", "concoord_ray", *arguments, "--address", cluster]
+    with subprocess.Popen(line, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process
         finally:
@@ -80,7 +60,7 @@ def use_of(name: str) -> ObjectUse | None:
 
 def shown(cluster: str, *arguments: str) -> Any:
     """Return a command's ``--json`` output, while Ray's own log is enabled in the process."""
-    done = run(cluster, *arguments, "--json", RAY_LOG_TO_STDERR="1", RAY_BACKEND_LOG_LEVEL="info")
+    done = command(cluster, *arguments, "--json", RAY_LOG_TO_STDERR="1", RAY_BACKEND_LOG_LEVEL="info")
     assert done.returncode == 0, done.stderr
     assert "core_worker" in done.stderr
     return json.loads(done.stdout)
@@ -111,12 +91,15 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
     assert found["kill-session"]["used"][0]["name"] == "stuck"
     assert ray.get(waiting, timeout=TIMEOUT_S) is True, "the next in line has it"
     assert ray.get(worker.release.remote(lock)) == "GrantLost"
-    again = run(cluster, "kill-session", session)
-    assert (again.returncode, again.stdout) == (2, "")
-    assert "There is no session" in again.stderr
+    for arguments, said in (
+        (["kill-session", session], "There is no session"),
+        (["inspect", "x"], "No object is called 'x'"),
+    ):
+        failed = command(cluster, *arguments)
+        assert (failed.returncode, failed.stdout, said in failed.stderr) == (2, "", True), failed
     lock.release()
     tested_elsewhere = {"archive"}
-    assert set(found) | tested_elsewhere == {command for command in SUBCOMMANDS if "--json" in help_of(command, capsys)}
+    assert set(found) | tested_elsewhere == {each for each in SUBCOMMANDS if "--json" in help_of(each, capsys)}
 
 
 class Crosser:
@@ -148,7 +131,7 @@ def test_ps_names_the_actors_of_a_deadlock_and_the_task_behind_it(cluster: str) 
             ("Crosser", "", "cross", __file__),
             ("", "queue_up", "queue_up", __file__),
         ]
-        assert re.search(r"DEADLOCK.*actor ann +waits for right", run(cluster, "ps").stdout, re.DOTALL)
+        assert re.search(r"DEADLOCK.*actor ann +waits for right", command(cluster, "ps").stdout, re.DOTALL)
     finally:
         for actor in actors:
             ray.kill(actor)
@@ -156,9 +139,9 @@ def test_ps_names_the_actors_of_a_deadlock_and_the_task_behind_it(cluster: str) 
     assert not concoord.inspect("left").deadlocks
 
 
-def help_of(command: str, capsys: pytest.CaptureFixture[str]) -> str:
+def help_of(subcommand: str, capsys: pytest.CaptureFixture[str]) -> str:
     with pytest.raises(SystemExit):
-        main([command, "--help"])
+        main([subcommand, "--help"])
     return capsys.readouterr().out
 
 
@@ -176,25 +159,12 @@ def test_the_web_page_lists_a_held_lock(cluster: str) -> None:
         until(lambda: "<b>shown</b>" in names())
 
 
-def test_commands_fail_for_missing_objects_and_ensembles(cluster: str) -> None:
-    for arguments, said in (
-        (["inspect", "nothing"], "No object is called 'nothing'"),
-        (["ps", "--name", "nowhere"], "no ensemble called 'nowhere'"),
-        (["web", "--name", "nowhere"], "no ensemble called 'nowhere'"),
-    ):
-        done = run(cluster, *arguments)
-        assert (done.returncode, done.stdout) == (2, "")
-        assert said in done.stderr
-        assert "Traceback" not in done.stderr
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has oom_score_adj.")
 def test_the_kernel_kills_an_executor_before_its_replica_and_a_task_before_any_member() -> None:
     def adjustment(pid: int | str | None) -> int:
         return int(Path(f"/proc/{pid}/oom_score_adj").read_text())
 
     status = until(lambda: found if (found := concoord.status()).is_ready else None)
-    assert status is not None
     assert ray.get(ray.remote(adjustment).remote("self")) == 1000
     for member in (*status.replicas, *status.acceptors, *status.registries):
         assert adjustment(member.pid) == adjustment("self")

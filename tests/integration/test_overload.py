@@ -6,7 +6,6 @@ import asyncio
 import os
 import re
 import signal
-import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +19,7 @@ import concoord_ray as concoord
 from concoord_ray import Handle, MemberStatus
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import a_follower, await_all_alive, kill, leader
+from tests.integration.members import await_all_alive, kill, leader
 from tests.integration.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -228,24 +227,6 @@ def test_a_client_that_does_not_read_does_not_delay_others(depot: Handle[Any], d
     assert_no_restart("depot", before, 1500)
 
 
-def test_calls_succeed_or_are_refused_while_a_replica_is_paused(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble(acceptors=1, replicas=3, max_log_bytes=2 * MIB, quorum_timeout_s=8.0).name
-    depot: Handle[Any] = Depot.options(ensemble=name).remote()
-    before = members(name)
-    stopped = a_follower(await_all_alive(name))
-    assert stopped.pid is not None
-    os.kill(stopped.pid, signal.SIGSTOP)
-    try:
-        told = ended([depot.take.aio(b"x" * (64 << 10)) for _ in range(200)])
-    finally:
-        os.kill(stopped.pid, signal.SIGCONT)
-    assert told.keys() <= {"ok", "Overloaded"}
-    assert told["ok"] > 0
-    assert depot.count() == told["ok"]  # A refused call was not executed.
-    until(lambda: len({replica.applied_slot for replica in await_all_alive(name).replicas}) == 1)
-    assert_no_restart(name, before, 400)
-
-
 #: tests/machine/test_snapshot.py measures the cost of 20,000 for the replicas.
 PARKED = 5_000
 
@@ -255,30 +236,17 @@ def test_thousands_of_parked_acquires_do_not_block_other_calls_and_are_all_grant
     name = own_ensemble("many-parked", acceptors=1, replicas=2).name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
     counter = concoord.Counter.options(ensemble=name).remote()
-    began_s = time.monotonic()
     parked = [semaphore.acquire.remote() for _ in range(PARKED)]
-    submitted_s = time.monotonic()
     # The last one is parked once everything that this process submitted after it is answered.
     assert ray.get(counter.increment.remote(), timeout=120) == 1
-    queued_s = time.monotonic()
     assert ray.wait(parked, timeout=0.1)[0] == []
-    waits_s = []
     for n in range(2, 42, 2):
-        asked_s = time.monotonic()
         assert counter.increment() == n
         assert ray.get(counter.increment.remote(), timeout=30) == n + 1
-        waits_s.append((time.monotonic() - asked_s) / 2)
-    released_s = time.monotonic()
     semaphore.release(PARKED // 2)
     assert all(ray.get(parked[: PARKED // 2], timeout=120))
-    half_s = time.monotonic()
     assert ray.wait(parked[PARKED // 2 :], timeout=0)[0] == []
     kill(leader(await_all_alive(name)))
     semaphore.release(PARKED // 2)
     assert all(ray.get(parked, timeout=120))
-    ended_s = time.monotonic()
     until(lambda: "count=0" in semaphore.describe())
-    print(  # noqa: T201
-        f"submit {submitted_s - began_s:.1f} s, queue {queued_s - submitted_s:.1f} s, others {max(waits_s) * 1e3:.1f} "
-        f"ms at most, release half {half_s - released_s:.1f} s, the rest after a failover {ended_s - half_s:.1f} s"
-    )

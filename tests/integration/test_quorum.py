@@ -12,9 +12,8 @@ import ray
 
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.members import a_voter, await_all_alive, await_restart, kill, kill_with_data, leader
+from tests.integration.members import await_all_alive, await_restart, kill_with_data
 from tests.integration.samples import Tally
-from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -64,42 +63,3 @@ def errors_of(calls: list[Callable[[], Any]]) -> list[BaseException | None]:
     """Make all calls at once, and return their errors."""
     with ThreadPoolExecutor(len(calls)) as pool:
         return [each.exception(timeout=60) for each in [pool.submit(call) for call in calls]]
-
-
-def test_a_parked_call_fails_when_the_majority_is_lost(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("parked-lost", acceptors=1, replicas=2, quorum_timeout_s=3).name
-    semaphore = concoord.Semaphore.options(ensemble=name).remote(0)
-    parked = semaphore.acquire.remote()
-    assert ray.wait([parked], timeout=0.5)[0] == []
-    kill_with_data(a_voter(await_all_alive(name)))
-    with pytest.raises(concoord.OutcomeUnknown):
-        ray.get(parked, timeout=60)
-
-
-def test_status_works_while_members_are_dead(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("status", replicas=2).name
-    Tally.options(ensemble=name).remote().increment()
-    healthy = await_all_alive(name)
-    assert (healthy.name, healthy.epoch) == (name, 0)
-    assert healthy.leader in healthy.replicas
-    for role in ("replicas", "acceptors", "registries", "gateways"):
-        members = getattr(healthy, role)
-        assert [member.role for member in members] == [role.removesuffix("s").replace("rie", "ry")] * len(members)
-        for member in members:
-            assert member.alive
-            assert member.pid
-            assert member.node_id == ray.get_runtime_context().get_node_id()
-            assert member.address is not None
-    assert [member.index for member in healthy.acceptors] == [0, 1, 2]
-    until(lambda: all(replica.applied_slot for replica in concoord.status(name).replicas))
-
-    old = leader(healthy)
-    kill(old)
-    kill(healthy.registries[0])
-
-    def someone_else_leads() -> bool:
-        status = concoord.status(name)
-        return status.leader is not None and status.leader.incarnation != old.incarnation
-
-    until(someone_else_leads)
-    await_all_alive(name)

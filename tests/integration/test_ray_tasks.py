@@ -1,11 +1,12 @@
 """A Ray task's holdings end with the task, not with the worker that ran it, and no sooner.
 
-A task that waits gives its CPU back.
+Those of a dead process end as soon as its node's gateway detects the death. A task that waits gives its CPU back.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -26,6 +27,8 @@ from concoord_ray.client.calls import current_owner
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.callers import IN_TASK
 from tests.integration.conftest import INIT_TIMEOUT_S
+from tests.integration.drivers import Drivers
+from tests.integration.members import kill
 from tests.integration.waiting import until
 from tests.machine.log import calling
 from tests.support.members import members
@@ -51,6 +54,101 @@ def lock_in(name: str) -> Any:
     return concoord.Lock.options(ensemble=name).remote()
 
 
+@pytest.mark.promise
+def test_the_lock_of_a_killed_driver_is_released_at_once(name: str, drivers: Drivers) -> None:
+    lock = concoord.Lock.options(name="held", ensemble=name).remote()
+    holder = drivers.start(
+        """
+        import time
+        lock = concoord.get("held", ensemble=name)
+        print(lock.acquire(), flush=True)
+        time.sleep(600)
+        """,
+        name=name,
+    )
+    assert holder.line() == "True"
+    mine = lock.acquire.remote()
+    assert ray.wait([mine], timeout=1)[0] == []
+    holder.kill()
+    assert ray.get(mine, timeout=WAIT_S) is True
+
+
+def test_a_killed_actor_loses_its_lock_and_its_place_in_the_queue(name: str) -> None:
+    @ray.remote
+    class Worker:
+        def hold(self, lock: Handle[Any]) -> int:
+            lock.acquire()
+            lock.concoord_connection().gateway()  # It may still be starting, and only then watches this process.
+            return os.getpid()
+
+        def wait(self, lock: Handle[Any]) -> None:
+            lock.acquire()
+
+    held, wanted = lock_in(name), lock_in(name)
+    wanted.acquire()
+    worker = Worker.remote()  # type: ignore[attr-defined]
+    pid = ray.get(worker.hold.remote(held), timeout=WAIT_S)
+    worker.wait.remote(wanted)
+    until(lambda: len(wanted.inspect().waiting) == 1)
+    os.kill(pid, signal.SIGKILL)
+    assert held.acquire(timeout=WAIT_S) is True
+    until(lambda: len(wanted.inspect().waiting) == 0)
+    wanted.release()
+    assert wanted.acquire(timeout=WAIT_S) is True
+
+
+def test_a_restarted_gateway_still_detects_dead_processes(name: str, drivers: Drivers) -> None:
+    lock = concoord.Lock.options(name="held again", ensemble=name).remote()
+    holder = drivers.start(
+        """
+        import time
+        lock = concoord.get("held again", ensemble=name)
+        print(lock.acquire(), flush=True)
+        for _ in range(600):
+            time.sleep(1)
+        """,
+        name=name,
+    )
+    assert holder.line() == "True"
+    (gateway,) = until(lambda: [g for g in concoord.status(name).gateways if g.alive])
+    kill(gateway)
+    until(lambda: [g for g in concoord.status(name).gateways if g.alive and g.pid != gateway.pid])
+    assert ray.get(lock.locked.remote(), timeout=WAIT_S) is True
+    mine = lock.acquire.remote()
+    assert ray.wait([mine], timeout=2)[0] == []  # Time for the holder to register with the new gateway.
+    holder.kill()
+    assert ray.get(mine, timeout=WAIT_S) is True
+
+
+@pytest.mark.promise
+def test_the_lock_and_permit_of_a_ray_task_are_released_when_it_ends(name: str) -> None:
+    @ray.remote
+    def forget(lock: Handle[Any], semaphore: concoord.Semaphore) -> bool:
+        return bool(lock.acquire() and ray.get(semaphore.acquire.remote()))
+
+    lock, semaphore = lock_in(name), concoord.Semaphore.options(ensemble=name).remote(1)
+    assert ray.get(forget.remote(lock, semaphore), timeout=WAIT_S) is True
+    assert lock.acquire(timeout=WAIT_S) is True
+    assert semaphore.acquire(timeout=WAIT_S) is True
+
+
+def test_an_actor_keeps_its_lock_between_its_tasks(name: str) -> None:
+    @ray.remote
+    class Worker:
+        def take(self, lock: Handle[Any]) -> bool:
+            return bool(lock.acquire())
+
+        def give(self, lock: Handle[Any]) -> None:
+            lock.release()
+
+    lock = concoord.RLock.options(ensemble=name).remote()
+    worker = Worker.remote()  # type: ignore[attr-defined]
+    assert ray.get(worker.take.remote(lock), timeout=WAIT_S)
+    assert lock.acquire(timeout=2) is False
+    ray.get(worker.give.remote(lock), timeout=WAIT_S)
+    assert lock.acquire(timeout=WAIT_S) is True
+
+
 def test_a_task_that_uses_only_a_proxy_releases_its_lock(cluster: str) -> None:
     @ray.remote(runtime_env={"env_vars": {"WORKER": "a new one, which has seen no handle"}})
     def take(where: str) -> tuple[Any, str]:
@@ -74,6 +172,7 @@ def test_a_task_keeps_its_locks_while_its_threads_call(name: str) -> None:
         thread = threading.Thread(target=its.acquire)
         thread.start()
         thread.join()
+        ray.get(ray.remote(lambda: None).remote())  # Blocked in Ray's own code, a task still runs.
         assert done.wait(timeout=WAIT_S)
 
     mine, its, done = lock_in(name), lock_in(name), concoord.Event.options(ensemble=name).remote()

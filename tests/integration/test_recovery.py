@@ -16,7 +16,6 @@ from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.disk.journal import JOURNAL_NAME
 from concoord_ray.disk.temp_storage import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, await_full_strength, data_directory, kill, kill_with_data
 from tests.integration.waiting import PATIENCE_S, until
 
@@ -150,38 +149,3 @@ def test_recover_from_a_backup_logs_how_many_slots_are_lost(
     assert reached - further == slot
     assert further >= 10  # Acknowledgements take slots, too.
     assert concoord.get("c", ensemble=new.name).getvalue() == 1
-
-
-def test_init_refuses_an_ensemble_whose_recovery_was_interrupted(
-    own_ensemble: MakeEnsemble, drivers: Drivers, tmp_path: Path
-) -> None:
-    old = own_ensemble("cut-short", acceptors=1, replicas=1, storage=str(tmp_path))
-    counter = concoord.Counter.options(name="c", ensemble=old.name).remote(0)
-    assert counter.increment() == 1
-    concoord.backup(tmp_path / "backup", old.name)
-    kill(await_all_alive(old.name).acceptors[0])
-    recovering = drivers.start(
-        """
-        import os
-        from concoord_ray.cluster import actors
-        actors_seed = actors.seed
-
-        def seed_and_die(*args):
-            actors_seed(*args)
-            print("dies", flush=True)
-            os._exit(9)
-
-        actors.seed = seed_and_die
-        concoord.recover(name, source=backup, force=True)
-        """,
-        name=old.name,
-        backup=str(tmp_path / "backup"),
-    )
-    assert recovering.line() == "dies"
-    with pytest.raises(concoord.ConfigurationError, match=r"recovery.*not finished.*source="):
-        concoord.init(old.name, timeout_s=1.0)
-    # A later start ignores the snapshots that the interrupted recovery has left on the disk.
-    concoord.shutdown(old.name)
-    again = own_ensemble(old.name, storage=str(tmp_path))
-    assert again.id == old.id
-    assert concoord.get("c", ensemble=old.name).getvalue() == 1

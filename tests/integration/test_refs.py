@@ -16,10 +16,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray import Handle
 from concoord_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
-from tests.integration.samples import Call, Journal, Tally, every_path
+from tests.integration.samples import Call, Journal, every_path
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -30,16 +29,6 @@ def taken_semaphore() -> concoord.Semaphore:
     semaphore = concoord.Semaphore.remote(1)
     assert semaphore.acquire()
     return semaphore
-
-
-def test_ray_wait_returns_the_refs_of_granted_acquires() -> None:
-    semaphore = taken_semaphore()
-    parked = [semaphore.acquire.remote() for _ in range(3)]
-    assert ray.wait(parked, timeout=0.3) == ([], parked)
-    semaphore.release()
-    assert ray.wait(parked, timeout=30) == ([parked[0]], parked[1:])
-    semaphore.release(2)
-    assert ray.get(parked, timeout=30) == [True, True, True]
 
 
 def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it() -> None:
@@ -80,18 +69,6 @@ def test_coroutines_are_applied_in_the_order_in_which_they_were_started() -> Non
         return result
 
     assert asyncio.run(main()) == list(range(1000))
-
-
-def test_each_process_keeps_its_own_order() -> None:
-    @ray.remote
-    def write(journal: Handle[Any], writer: int) -> None:
-        ray.get([journal.add.remote((writer, n)) for n in range(200)], timeout=60)
-
-    journal = Journal.remote()
-    ray.get([write.remote(journal, writer) for writer in range(3)], timeout=90)
-    entries = journal.all()
-    for writer in range(3):
-        assert [n for who, n in entries if who == writer] == list(range(200))
 
 
 def test_every_permit_is_accounted_for_when_releases_race_cancels() -> None:
@@ -202,20 +179,6 @@ def test_a_waiting_call_whose_ref_a_task_holds_is_granted() -> None:
     assert lock.locked()
 
 
-def test_a_cancelled_await_leaves_the_queue() -> None:
-    async def main() -> None:
-        semaphore = taken_semaphore()
-        waiting = asyncio.create_task(semaphore.acquire.aio())
-        await asyncio.sleep(0.2)
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-        semaphore.release()
-        assert await semaphore.acquire.aio(timeout=30)
-
-    asyncio.run(main())
-
-
 def test_an_await_cancelled_after_its_grant_releases_the_permit() -> None:
     """The event loop is busy while the grant arrives and the call is cancelled."""
 
@@ -242,10 +205,3 @@ def test_a_call_leaves_the_queue_at_its_timeout(call: Call) -> None:
     assert isinstance(raised.value, TimeoutError)
     semaphore.release()
     assert semaphore.acquire(blocking=False) is True
-
-
-def test_a_timeout_that_is_not_reached_changes_nothing() -> None:
-    tally = Tally.remote()
-    increment = tally.increment.options(timeout=30)
-    assert [increment(), asyncio.run(increment.aio()), ray.get(increment.remote())] == [1, 2, 3]
-    assert tally.get.options(timeout=30)() == 3

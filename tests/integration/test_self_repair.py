@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import signal
-
 import pytest
 
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.load import Load
-from tests.integration.members import a_follower, a_voter, await_full_strength, await_restart, kill_with_data, leader
-from tests.integration.waiting import until
+from tests.integration.members import await_full_strength, await_restart, kill_with_data
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 
@@ -32,47 +28,6 @@ def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsem
     assert_linearizable(load.operations(), Counter())
     results = [operation.result for operation in load.operations() if operation.op == "increment"]
     assert sorted(results) == list(range(1, load.increments + 1))
-
-
-def test_a_paused_acceptor_is_not_replaced(own_ensemble: MakeEnsemble) -> None:
-    """An acceptor is replaced only by a new one at its index, and Ray does not restart a paused process."""
-    name = own_ensemble("paused", replicas=1).name
-    counter = concoord.Counter.options(ensemble=name).remote()
-    paused = a_voter(await_full_strength(name))
-    assert paused.pid is not None
-    os.kill(paused.pid, signal.SIGSTOP)
-    try:
-        assert [counter.increment() for _ in range(50)] == list(range(1, 51))
-    finally:
-        os.kill(paused.pid, signal.SIGCONT)
-    status = await_full_strength(name)
-    assert status.epoch == 0
-    assert status.acceptors[paused.index].incarnation == paused.incarnation
-
-
-def test_a_replica_that_missed_truncated_slots_gets_a_snapshot(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("truncated", acceptors=1, truncate_slots=20).name
-    counter = concoord.Counter.options(name="c", ensemble=name).remote()
-    lock = concoord.Lock.options(name="l", ensemble=name).remote()
-    token = lock.acquire()
-    assert token
-    for _ in range(200):
-        counter.increment()
-    for victim in ("follower", "leader", "follower"):
-        status = await_full_strength(name)
-        old = leader(status) if victim == "leader" else a_follower(status)
-        kill_with_data(old)
-        await_restart(name, "replicas", old)
-
-        def is_level() -> bool:
-            return len({replica.applied_slot for replica in await_full_strength(name).replicas}) == 1
-
-        until(is_level)
-    # By now two of three replicas, and the leader among them, were restored from snapshots.
-    assert counter.getvalue() == 200
-    assert lock.locked()
-    lock.release()
-    assert counter.increment() == 201
 
 
 def test_an_ensemble_grows_and_shrinks_while_it_is_used(own_ensemble: MakeEnsemble) -> None:

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-import ray
 
 import concoord_ray as concoord
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
+from tests.integration.members import kill, paused
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray]
@@ -48,30 +48,12 @@ def name(short_lived: str) -> Iterator[str]:
     concoord.delete(semaphore, force=True)
 
 
-def test_a_killed_process_loses_its_locks_when_its_lease_expires(name: str, drivers: Drivers) -> None:
-    holder = drivers.start(HOLD + "time.sleep(600)", name=name)
-    assert holder.line() == "True True"
-    lock, semaphore = concoord.get("lock", ensemble=name), concoord.get("semaphore", ensemble=name)
-    waiting = [lock.acquire_fenced.remote(), semaphore.acquire.remote()]
-    # A living process keeps its holdings, though it calls nothing for longer than its TTL.
-    assert ray.wait(waiting, timeout=2 * TTL_S)[0] == []
-    holder.kill()
-    token, permit = ray.get(waiting, timeout=TTL_S + 30)
-    assert token
-    assert permit is True
-
-
-def test_a_clean_exit_releases_locks_at_once(name: str, drivers: Drivers) -> None:
+@pytest.mark.parametrize("end", ["", "raise SystemExit(0)"])
+def test_an_exit_releases_locks_at_once(name: str, drivers: Drivers, end: str) -> None:
     """The process ends its session before it exits, so no lease has to expire."""
-    drivers.run(HOLD, name=name)
+    drivers.run(HOLD + end, name=name)
     assert concoord.get("lock", ensemble=name).acquire(blocking=False) is True
     assert concoord.get("semaphore", ensemble=name).acquire(blocking=False) is True
-
-
-def test_an_exit_by_an_exception_releases_locks_at_once(name: str, drivers: Drivers) -> None:
-    holder = drivers.start(HOLD + "raise SystemExit(0)", name=name)
-    holder.finish()
-    assert concoord.get("lock", ensemble=name).acquire(blocking=False) is True
 
 
 def test_ray_shutdown_releases_locks(name: str, drivers: Drivers) -> None:
@@ -135,9 +117,7 @@ def test_a_live_process_keeps_its_lease_through_leader_changes_and_while_it_hold
     assert holder.line() == "held"
     for _ in range(2):
         leader = until(lambda: concoord.status(name).leader)
-        assert leader is not None
-        assert leader.pid is not None
-        os.kill(leader.pid, signal.SIGKILL)
+        kill(leader)
         until(lambda pid=leader.pid: all(r.alive and r.pid != pid for r in concoord.status(name).replicas))  # type: ignore[misc]
     assert holder.line() == "released"
     holder.finish()
@@ -180,10 +160,5 @@ def test_a_process_cut_off_from_the_ensemble_loses_its_lock_by_its_own_lease_tim
     assert holder.line() == "True"
     lock = concoord.get("lock", ensemble=ensemble.name)
     until(lambda: len(lock.inspect().awaiting_loss) == 2)
-    (replica,) = ensemble.status().replicas
-    assert replica.pid is not None
-    os.kill(replica.pid, signal.SIGSTOP)
-    try:
+    with paused(ensemble.status().replicas):
         assert {holder.line(), holder.line()} == {"direct True", "remote True"}
-    finally:
-        os.kill(replica.pid, signal.SIGCONT)

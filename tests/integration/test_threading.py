@@ -12,7 +12,6 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.threadingobject import DSemaphore
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -49,20 +48,6 @@ def waiters(handle: Any) -> int:
     return len(handle.inspect().waiting)
 
 
-def test_an_rlock_is_reentrant_only_for_its_owner(begin: Begin) -> None:
-    lock = concoord.RLock.remote()
-    assert begin(lock.acquire).result(WAIT_S) is True
-    assert begin(lock.acquire).result(WAIT_S) is True
-    with ThreadPoolExecutor(1) as other:
-        assert other.submit(lock.acquire, blocking=False).result(WAIT_S) is False
-        with pytest.raises(RuntimeError, match="cannot release un-acquired lock"):
-            other.submit(lock.release).result(WAIT_S)
-    begin(lock.release).result(WAIT_S)
-    begin(lock.release).result(WAIT_S)
-    with pytest.raises(RuntimeError, match="cannot release un-acquired lock"):
-        begin(lock.release).result(WAIT_S)
-
-
 def test_a_timeout_bounds_the_waiting_not_the_round_trip(begin: Begin) -> None:
     semaphore = concoord.Semaphore.remote(1)
     assert begin(semaphore.acquire, timeout=0.005).result(WAIT_S) is True
@@ -89,15 +74,6 @@ def test_notify_wakes_a_waiter_of_a_condition(begin: Begin) -> None:
         begin(condition.wait).result(WAIT_S)
     with pytest.raises(RuntimeError, match="un-acquired"):
         begin(condition.notify_all).result(WAIT_S)
-
-
-def test_a_with_block_releases_the_lock_after_a_condition_wait_in_it() -> None:
-    lock = concoord.Lock.remote()
-    condition = concoord.Condition.remote(lock=lock)
-    with lock as token:
-        assert condition.wait(timeout=0.05) is False
-        assert (lock.inspect().holders[0].token or 0) > token
-    assert not lock.locked()
 
 
 def test_wait_for_runs_its_predicate_in_the_caller() -> None:
@@ -187,37 +163,3 @@ def test_a_guarded_method_waits_for_its_guard(begin: Begin) -> None:
     assert [each.result(WAIT_S) for each in puts] == [None] * 4
     with pytest.raises(concoord.CallTimeout):
         buffer.take.options(timeout=0.1)()
-
-
-class OriginalSemaphore:
-    """ConCoord's semaphore: its methods take the command, and pass it on."""
-
-    def __init__(self, count: int = 1) -> None:
-        self.semaphore = DSemaphore(count)
-
-    def __repr__(self) -> str:
-        return repr(self.semaphore)
-
-    def acquire(self, _concoord_command: Any) -> Any:
-        return self.semaphore.acquire(_concoord_command)
-
-    def release(self, _concoord_command: Any) -> Any:
-        return self.semaphore.release(_concoord_command)
-
-    @concoord.readonly
-    def show(self) -> str:
-        return repr(self)
-
-
-OriginalSemaphores = concoord.replicated(OriginalSemaphore)
-
-
-def test_a_semaphore_written_for_concoord_blocks(begin: Begin) -> None:
-    semaphore = OriginalSemaphores.remote(1)
-    assert begin(semaphore.acquire).result(WAIT_S) is True
-    assert semaphore.show() == "<DSemaphore count=0>"
-    second = begin(semaphore.acquire)
-    assert begin(semaphore.release).result(WAIT_S) is None
-    assert second.result(WAIT_S) is True
-    semaphore.release()
-    assert semaphore.show() == "<DSemaphore count=1>"

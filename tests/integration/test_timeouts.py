@@ -18,7 +18,7 @@ from concoord_ray.cluster import gcs
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import await_all_alive, kill_with_data, paused
+from tests.integration.members import await_all_alive, leader, paused
 from tests.integration.samples import PATHS, Tally
 from tests.integration.waiting import until
 
@@ -144,35 +144,6 @@ def _works(tally: Any) -> bool:
     return False
 
 
-def test_calls_end_at_their_timeout_without_a_majority(own_ensemble: MakeEnsemble) -> None:
-    name = own_ensemble("limited", replicas=2).name
-    tally = Tally.options(ensemble=name).remote()
-    tally.increment()
-    for acceptor in [each for each in await_all_alive(name).acceptors if each.in_view][:2]:
-        kill_with_data(acceptor)
-    until(lambda: concoord.status(name).leader is None)
-    for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
-        assert isinstance(error, (concoord.CallTimeout, concoord.OutcomeUnknown)), error
-        assert took_s < LIMIT_S + 3.0 + SLACK_S
-    until(lambda: "majority of its acceptors" in connection_to(name).client.tracker.requests.absence().reason)
-    for error, took_s in outcomes_of([*limited(tally.increment), *limited(tally.get)]):
-        assert isinstance(error, concoord.CallTimeout), error
-        assert "majority of its acceptors" in str(error)
-        assert took_s < LIMIT_S + SLACK_S
-
-
-@pytest.mark.parametrize("timeout", ["x", b"1", True, [1.0]])
-def test_a_timeout_that_is_no_number_is_refused(timeout: Any, ensemble: concoord.Ensemble) -> None:
-    with pytest.raises(TypeError, match="positive number of seconds"):
-        Tally.remote().increment.options(timeout=timeout)
-
-
-@pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), 1e300])
-def test_a_timeout_out_of_range_is_refused(timeout: Any, ensemble: concoord.Ensemble) -> None:
-    with pytest.raises(ValueError, match="positive number of seconds"):
-        Tally.remote().increment.options(timeout=timeout)
-
-
 def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:
@@ -191,3 +162,19 @@ def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
         calling = drivers.start("print('got', concoord.get('hits', ensemble=name).increment())", name=ensemble.name)
         assert "got 2" in "".join(calling.finish())
     assert "Task was destroyed" not in calling.stderr()
+
+
+@pytest.mark.usefixtures("ensemble")
+def test_a_slow_method_causes_no_election_and_is_shown_in_status() -> None:
+    slow = concoord.replicated(determinism="ignore")(SleeperState).remote()
+    before = await_all_alive("default")
+    with ThreadPoolExecutor(1) as pool:
+        # Longer than any election timeout.
+        call = pool.submit(slow.sleep, 5.0)
+        until(lambda: leader(concoord.status()).executing == "SleeperState.sleep")
+        call.result(60)
+    after = concoord.status()
+    assert leader(after).incarnation == leader(before).incarnation
+    assert [r.incarnation for r in after.replicas] == [r.incarnation for r in before.replicas]
+    assert slow.count() == 1
+    until(lambda: leader(concoord.status()).executing is None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
 from typing import TypeVar
@@ -12,7 +13,7 @@ T = TypeVar("T")
 PATIENCE_S = 150.0
 
 
-def until(condition: Callable[[], T], timeout_s: float = PATIENCE_S, interval_s: float = 0.05) -> T:
+def until(condition: Callable[[], T | None], timeout_s: float = PATIENCE_S, interval_s: float = 0.05) -> T:
     """Poll until ``condition()`` is true, and return its value. A timeout shows the last value."""
     give_up_s = time.monotonic() + timeout_s
     while True:
@@ -21,3 +22,11 @@ def until(condition: Callable[[], T], timeout_s: float = PATIENCE_S, interval_s:
             return found
         assert time.monotonic() < give_up_s, f"after {timeout_s} s it is still {found!r}"
         time.sleep(interval_s)
+
+
+async def until_async(condition: Callable[[], object], timeout_s: float = 30.0) -> None:
+    """Poll until ``condition()`` is true, and let the event loop run meanwhile."""
+    give_up_s = time.monotonic() + timeout_s
+    while not condition():
+        assert time.monotonic() < give_up_s, f"after {timeout_s} s it is still false"
+        await asyncio.sleep(0.002)

@@ -109,7 +109,6 @@ def test_running_it_and_changing_code_from_a_terminal(reader: Reader) -> None:
     reader.type(blocks("sh", page)[0] + printed("running.md", "Check the ensemble", "sh")[0]).finish()
 
     session = until(lambda: re.search(r"session (\d+)", "".join(reader.type("concoord ps").finish())))
-    assert session is not None
     reader.type(printed("running.md", "Find who blocks a job", "sh")[0].replace("42", session[1])).finish()
     assert "books" not in "".join(reader.type("concoord ps").finish())
     reader.type(printed("running.md", "Resize, back up and stop", "sh")[0]).finish()
