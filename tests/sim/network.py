@@ -15,6 +15,7 @@ connected anew. So no message of an old connection is ever seen in a new one.
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
@@ -407,13 +408,15 @@ class Attachment:
 
 #: The first bytes of a chunk of a snapshot. Pickles of equal states differ between processes, the traces must not.
 _CHUNK = encode(SnapshotChunk(0, 0, 0, 0, b""))[:2]
+#: The random name of a cluster's directory, which the report of a member with a faulty disk has.
+_DIRECTORY = re.compile(rb"concoord-sim-\w{8}")
 
 
 def size_and_checksum(data: bytes) -> str:
     """A message in a line of the trace that is only hashed."""
     if data.startswith(_CHUNK):
         return "a chunk of a snapshot"
-    return f"{len(data)} B {zlib.crc32(data):08x}"
+    return f"{len(data)} B {zlib.crc32(_DIRECTORY.sub(b'', data)):08x}"
 
 
 class Network:
