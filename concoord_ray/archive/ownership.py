@@ -1,18 +1,18 @@
-"""Decide what a cluster does next about its archive. This does no I/O: ``handover.controller`` looks, asks, and acts.
+"""Decide what a cluster does next about its archive. This does no I/O: ``handover.controller`` takes the steps.
 
 A cluster's **ownership state** belongs to its current run, and only goes forward::
 
     CLIENT        GUEST ──▶ CLAIMING ──▶ OWNER ──▶ RELEASING
 
-Every other change is a ``Begin``: the run is replaced by a new one. That is how a cluster starts, recovers, takes the
-place of an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
+Every other change is a ``Begin``: the run is replaced by a new one. That is how a cluster starts, recovers,
+replaces an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
 sessions if the new run has the same ensemble id and secret.
 
 A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state by ``requested``, and waits.
 
-``next_step`` is one function of the ``OwnershipRecord`` that the cluster has recorded and of what it has ``Facts``
-since. So a process that crashes between two steps, or in one, goes on by asking again. What it has seen may be out of
-date; the put-if-absent of a claim (Rule A3) makes that harmless. ``tests/archive/test_ownership.py`` searches all
+``next_step`` is a pure function of the cluster's stored ``OwnershipRecord`` and of the ``Facts`` that it observes. So a
+process that crashes between two steps, or during one, goes on by calling it again. The facts may be out of date, which
+is harmless because a claim is a put-if-absent (Rule A3). ``tests/archive/test_ownership.py`` searches all
 states of three clusters for a breach of these rules:
 
 - S1. A claim follows a release, or a manifest whose owner has been silent and does not answer. Only a recovery may
@@ -23,7 +23,8 @@ states of three clusters for a breach of these rules:
 - S5. A cluster that may not own the archive never claims it.
 - S6. A cluster that has been a guest keeps old states at least as long as the owner before it.
 - S7. The clients of a cluster keep their ensemble id and secret through every hand-over between clusters that it knows.
-- S8. Once nothing fails any more, one cluster owns the archive if any may, and the others call its members.
+- S8. Once nothing fails any more, one cluster owns the archive if any may. The others call its members, and those
+  that may take over offer their own.
 - S9. A cluster whose processes may hold anything does not end while another cluster serves their sessions, or while
   the archive is reserved for one that will.
 - S10. Only a shutdown takes from a cluster the right to take over. A ``take_over`` that has failed asks no longer.
@@ -109,12 +110,24 @@ class Reason(str, enum.Enum):
     HOLDERS = "holders"
 
 
+class Ending(enum.Enum):
+    """Why a cluster ends its run, or refuses to begin one."""
+
+    SHUTDOWN = enum.auto()
+    #: Another cluster runs the ensemble, and this one can neither call it nor replace it.
+    OTHER_OWNER = enum.auto()
+    #: The cluster has no run yet, and is being drained.
+    DRAINED = enum.auto()
+    #: A recovery has begun, and can no longer claim the archive.
+    RECOVERY_FAILED = enum.auto()
+
+
 class Writing(enum.Enum):
-    """How a run's own leader stands with the archive."""
+    """Whether a run's own leader is writing to the archive."""
 
     WORKING = enum.auto()
     #: There is no leader, or it cannot write, or it is busy with a release.
-    HINDERED = enum.auto()
+    BLOCKED = enum.auto()
     #: The run was released or fenced, and all its state is in the bucket.
     OVER = enum.auto()
 
@@ -170,12 +183,17 @@ class OwnershipRecord(msgspec.Struct, frozen=True):
         """Whether the cluster has members of its own, which serve or wait."""
         return self.state is not OwnershipState.CLIENT
 
+    @property
+    def has_left(self) -> bool:
+        """Whether the cluster only has to remove its run. An ``End`` records this first, in case it is interrupted."""
+        return self.is_outside and self.desired is DesiredState.LEAVE
+
     def is_leaving(self, waits_for: str) -> bool:
         """Return whether a shutdown is under way, and does not only wait for the cluster's holders."""
         return self.desired is DesiredState.LEAVE and waits_for != Reason.HOLDERS
 
     def as_owner(self) -> OwnershipRecord:
-        """Return the place of this claiming run once it has begun to serve."""
+        """Return the record of this claiming run once it has begun to serve."""
         desired = DesiredState.STAND_BY if self.desired in (DesiredState.OWN, DesiredState.RECOVER) else self.desired
         return OwnershipRecord(self.cluster, desired, OwnershipState.OWNER, self.run)
 
@@ -216,6 +234,10 @@ class Facts(Protocol):
         """The report of this cluster's own leader."""
 
     @property
+    def has_asked(self) -> bool:
+        """Whether this cluster has asked for a hand-over, and has not withdrawn that request."""
+
+    @property
     def asked_by(self) -> Successor | None:
         """The cluster that has asked this run to hand over, unless its members are gone."""
 
@@ -233,9 +255,11 @@ class Facts(Protocol):
 
 
 class Wait(msgspec.Struct, frozen=True):
-    """Do nothing, and look again."""
+    """Change nothing, and observe again."""
 
     reason: Reason
+    #: Whether the cluster meanwhile offers its waiting members to the owner, as successors.
+    offers: bool = False
 
 
 class Begin(msgspec.Struct, frozen=True):
@@ -251,6 +275,16 @@ class Begin(msgspec.Struct, frozen=True):
     least_retention_s: float = 0.0
     source: Source = Source.ARCHIVE
 
+    @property
+    def has_members(self) -> bool:
+        """Whether the new run has members of its own."""
+        return self.state is not OwnershipState.CLIENT
+
+    @property
+    def needs_manifest(self) -> bool:
+        """Whether the step uses the last manifest. A cluster that only gives up its members needs no bucket."""
+        return self.has_members or self.secret is not Secret.KEPT
+
 
 class Follow(msgspec.Struct, frozen=True):
     """Point the cluster's clients at the members of ``owner``."""
@@ -262,10 +296,16 @@ class AskForHandOver(msgspec.Struct, frozen=True):
     """Ask the owner to release the archive to this cluster."""
 
 
+class WithdrawRequest(msgspec.Struct, frozen=True):
+    """Withdraw this cluster's request for a hand-over."""
+
+
 class ClaimAfter(msgspec.Struct, frozen=True):
-    """Give the members their state, write the claim after this manifest unless it is written, and begin to serve."""
+    """Give the members their state, write the claim after this manifest, and begin to serve."""
 
     after_manifest: int
+    #: Whether an earlier attempt has written the claim already.
+    is_written: bool = False
 
 
 class Release(msgspec.Struct, frozen=True):
@@ -275,10 +315,12 @@ class Release(msgspec.Struct, frozen=True):
 
 
 class End(msgspec.Struct, frozen=True):
-    """Remove the cluster's run, and tell its clients. Before the first run, and in a recovery, this is a refusal."""
+    """Remove the cluster's run, and tell its clients. A cluster without a run refuses to begin one."""
+
+    why: Ending = Ending.SHUTDOWN
 
 
-Step = Wait | Begin | Follow | AskForHandOver | ClaimAfter | Release | End
+Step = Wait | Begin | Follow | AskForHandOver | WithdrawRequest | ClaimAfter | Release | End
 
 
 def next_step(record: OwnershipRecord, seen: Facts) -> Step:
@@ -291,6 +333,13 @@ def next_step(record: OwnershipRecord, seen: Facts) -> Step:
         return _while_claiming(record, seen)
     if record.desired is DesiredState.RECOVER:
         return _before_recovery(record, seen)
+    return _from_outside(record, seen)
+
+
+def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
+    """Decide for a client, a guest, or a cluster that has no run yet."""
+    if record.is_outside and record.desired is not DesiredState.OWN and seen.has_asked:
+        return WithdrawRequest()
     if record.desired is DesiredState.LEAVE and record.remote_owner is not None and not seen.holds_here:
         return End()
     if record.state is OwnershipState.GUEST and not _may_own(record, seen):
@@ -301,8 +350,10 @@ def next_step(record: OwnershipRecord, seen: Facts) -> Step:
     return _beside_owner(record, seen, last)
 
 
-def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release) -> OwnershipRecord:
-    """Return the place that a run records before it takes a step."""
+def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release | End) -> OwnershipRecord:
+    """Return the record that a cluster stores before it takes a step."""
+    if isinstance(step, End):
+        return replace(record, desired=DesiredState.LEAVE)
     if isinstance(step, Follow):
         return replace(record, remote_owner=step.owner)
     if isinstance(step, ClaimAfter):
@@ -311,12 +362,10 @@ def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release) -> Owner
 
 
 def begun(record: OwnershipRecord, step: Begin, run: RunInfo, last: Manifest | None) -> OwnershipRecord:
-    """Return the place of ``run``, which the cluster begins by this step."""
+    """Return the record of ``run``, which the cluster begins by this step."""
     if step.state is OwnershipState.CLAIMING:
-        after_manifest = 0 if last is None else last.number
-        return OwnershipRecord(
-            record.cluster, record.desired, step.state, run, None, step.source, after_manifest, record.deposed
-        )
+        start = step.source, 0 if last is None else last.number, record.deposed
+        return OwnershipRecord(record.cluster, record.desired, step.state, run, None, *start)
     owner = record.remote_owner
     if last and step.secret is Secret.ASKED:
         owner = RemoteOwner.of(last.owner.run_id, last.members)
@@ -338,17 +387,11 @@ def requested(record: OwnershipRecord, waits_for: str, desired: DesiredState | N
         return desired
     if record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for):  # It has only stayed for its holders.
         return desired or DesiredState.STAND_BY
-    if (
-        desired is DesiredState.OWN
-        and record.desired in (DesiredState.CALL, DesiredState.STAND_BY)
-        and not record.is_owner
-    ):
+    if desired is DesiredState.OWN and record.desired in (DesiredState.CALL, DesiredState.STAND_BY):
+        return record.desired if record.is_owner else desired
+    if desired is DesiredState.STAND_BY and record.desired is DesiredState.CALL:
         return desired
-    return (
-        DesiredState.STAND_BY
-        if (record.desired, desired) == (DesiredState.CALL, DesiredState.STAND_BY)
-        else record.desired
-    )
+    return record.desired
 
 
 def withdrawn(record: OwnershipRecord, desired: DesiredState | None, earlier: DesiredState) -> DesiredState:
@@ -358,7 +401,9 @@ def withdrawn(record: OwnershipRecord, desired: DesiredState | None, earlier: De
     """
     if record.desired is desired is DesiredState.OWN:
         return DesiredState.CALL if earlier is DesiredState.CALL and record.is_outside else DesiredState.STAND_BY
-    return earlier if record.desired is desired is DesiredState.LEAVE and record.is_owner else record.desired
+    if record.desired is desired is DesiredState.LEAVE and record.is_owner:
+        return replace(record, desired=earlier).as_owner().desired  # The cluster may have taken over meanwhile.
+    return record.desired
 
 
 def is_fulfilled(record: OwnershipRecord, waits_for: str, desired: DesiredState | None) -> bool:
@@ -418,7 +463,7 @@ def _is_own(record: OwnershipRecord, manifest: Manifest | None) -> bool:
 def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
     if seen.writing is Writing.OVER:
         return _as_client(record)
-    if seen.writing is Writing.HINDERED:  # A release would stop the calls, and could not be written.
+    if seen.writing is Writing.BLOCKED:  # A release would stop the calls, and could not be written.
         return Wait(Reason.WRITER)
     if seen.asked_by is not None:
         return Release(seen.asked_by)
@@ -442,24 +487,24 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
 def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
     last = seen.last
     if _is_own(record, last):
-        return ClaimAfter(record.after_manifest)
+        return ClaimAfter(record.after_manifest, is_written=True)
     number = 0 if last is None else last.number
     is_vacant = number == record.after_manifest or (last is not None and last.owner.run_id == record.deposed)
     if is_vacant and _may_own(record, seen):
         return ClaimAfter(number)
-    return End() if record.desired is DesiredState.RECOVER else _as_client(record)
+    return End(Ending.RECOVERY_FAILED) if record.desired is DesiredState.RECOVER else _as_client(record)
 
 
 def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
     if seen.is_drained:
-        return Wait(Reason.VACANCY)
+        return End(Ending.DRAINED)
     last = seen.last
     if last is not None and last.kind is ManifestKind.RELEASE:
         if _is_reserved(record, seen, last):
             return Wait(Reason.SUCCESSOR)
     elif last is not None and last.owner.run_id != record.deposed:
         if seen.owner_answers:
-            return End()
+            return End(Ending.OTHER_OWNER)
         if not seen.is_silent:
             return Wait(Reason.SILENCE)
     return Begin(OwnershipState.CLAIMING, "", Secret.NEW, last.owner.generation if last else 0, source=Source.RECOVERY)
@@ -471,12 +516,13 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     is_released = last is not None and last.kind is ManifestKind.RELEASE
     if last is not None and is_released and _is_reserved(record, seen, last):
         return _await_successor(record, last)
+    if record.desired is DesiredState.LEAVE:
+        return End()
     if not _may_own(record, seen):
-        return End() if record.desired is DesiredState.LEAVE else Wait(Reason.VACANCY)
+        return Wait(Reason.VACANCY) if run or record.desired is DesiredState.CALL else End(Ending.DRAINED)
     if run is None and not is_released and seen.has_disks:
-        return Begin(
-            OwnershipState.CLAIMING, "", Secret.KEPT, last.owner.generation if last else 0, source=Source.DISKS
-        )
+        generation = last.owner.generation if last else 0
+        return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, generation, source=Source.DISKS)
     if last is None:  # An archive that is deleted under a guest is written again by its owner.
         return Wait(Reason.SILENCE) if run else Begin(OwnershipState.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
     owner = last.owner
@@ -499,7 +545,7 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
         if not seen.owner_answers:
             return Wait(Reason.SILENCE)
         if not seen.can_call_owner:
-            return AskForHandOver() if asks else End()
+            return AskForHandOver() if asks else End(Ending.OTHER_OWNER)
         return Begin(state, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
     if step := _following(record, owner.run_id, last.members):
         return step
@@ -507,4 +553,4 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
         return Wait(Reason.HOLDERS)
     if state is OwnershipState.GUEST and not (record.state is state and _may_follow(run, owner)):
         return Begin(state, owner.ensemble, Secret.KEPT, owner.generation, owner.retention_s)
-    return AskForHandOver() if asks else Wait(Reason.SETTLED)
+    return AskForHandOver() if asks else Wait(Reason.SETTLED, offers=state is OwnershipState.GUEST)

@@ -42,7 +42,7 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
         pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.
 
 
-def tell_of_start(plan: Plan, last: Manifest, state: Restored) -> None:
+def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
     """Log where a run continues from the archive, whether calls may be lost, and which data on disk it ignores."""
     chain = chain_of(plan)
     if last.kind is ManifestKind.RELEASE:
@@ -61,7 +61,7 @@ def tell_of_start(plan: Plan, last: Manifest, state: Restored) -> None:
 
 @contextlib.contextmanager
 def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
-    """During a block that gets the state for a claim, have the run's replicas tell clients that it makes progress."""
+    """Have the run's replicas tell clients to keep waiting, while the block loads the state for a claim."""
     is_done = threading.Event()
 
     def keep_telling() -> None:
@@ -81,7 +81,7 @@ def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports
     The run begins with ``state``. If ``state`` is None, a run that has a first view continues from the nodes' disks,
     and any other run begins empty.
 
-    Raises Overtaken if another run has written the manifest after ``previous``.
+    Raises ClaimLost if another run has written the manifest after ``previous``.
     """
     chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
     seed, is_restart = b"" if state is None else state.seed, state is None and gcs.find_view(plan) is not None

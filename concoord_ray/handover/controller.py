@@ -32,14 +32,15 @@ from concoord_ray.archive.ownership import (
     ClaimAfter,
     DesiredState,
     End,
+    Ending,
     Follow,
     OwnershipRecord,
-    OwnershipState,
     Reason,
     Release,
     Secret,
     Source,
     Wait,
+    WithdrawRequest,
     next_step,
 )
 from concoord_ray.caller.ensemble_connection import connection_to
@@ -67,7 +68,7 @@ from concoord_ray.roles.process_priority import raise_priority
 
 logger = logging.getLogger(__name__)
 
-#: The time between two looks: as a rule; during a hand-over; and while nothing is to be expected, or after an error.
+#: The time between two steps: normally; during a hand-over; and while no change is expected, or after an error.
 _ROUND_S, _HURRIED_S, _RESTING_S = 0.5, 0.2, 2.0
 #: How long a cluster waits for the owner's secret, and how often it repeats a request, which another may have replaced.
 _ANSWER_TIMEOUT_S, _ASK_AGAIN_S = 30.0, 5.0
@@ -78,9 +79,9 @@ _OFFER_INTERVAL_S, _RESTART_TIMEOUT_S = 15.0, 2.0
 #: The time for starting members, and for downloading and restoring the state. After it the controller tries again.
 _START_TIMEOUT_S, _CLAIM_TIMEOUT_S = 30.0, 3600.0
 #: Callers stop waiting for a hand-over once so many attempts to claim have failed.
-_HOPEFUL_CLAIMS = 3
+_AWAITED_CLAIMS = 3
 #: The settings that a first run does not inherit from the archive's last owner.
-_OF_CLUSTER = ("acceptors", "replicas", "registries")
+_NOT_INHERITED = ("acceptors", "replicas", "registries")
 
 
 # A cluster's first run.
@@ -113,16 +114,16 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
 
 
 def _has_other_url(manifest: Manifest, url: str) -> bool:
-    """Return whether a manifest was written to another URL. It has been copied, unless both are names of one place."""
+    """Return whether a manifest was written to another URL. It is then a copy, unless one URL is an alias."""
     return manifest.owner.url not in ("", url)
 
 
 def _unanswered(observer: Observer, last: Manifest) -> ConfigurationError:
     """Return the error for an owner that runs, and has not answered a request to join."""
     name, url = observer.name, observer.config.archive
-    verdict = f"is a copy of {last.owner.url}/{name}" if _has_other_url(last, url) else "may be a copy of an archive"
+    finding = f"is a copy of {last.owner.url}/{name}" if _has_other_url(last, url) else "may be a copy of an archive"
     return ConfigurationError(
-        f"{observer.chain} {verdict}: its ensemble still runs on {_hosts(last)}, and does not answer here. To start "
+        f"{observer.chain} {finding}: its ensemble still runs on {_hosts(last)}, and does not answer here. To start "
         f"another ensemble from a copy, call concoord.recover({name!r}, source={url!r}, archive=...) with a new "
         f"URL, or '' for none. If it is no copy, see concoord.status({name!r}) there: its head needs the store too."
     )
@@ -144,28 +145,25 @@ def _await_begin(
     record: OwnershipRecord, observer: Observer, until_s: float, is_wanted: Callable[[], bool]
 ) -> tuple[Begin, Observation] | None:
     """Wait until a cluster without a run may begin one. Return None if that is no longer wanted."""
-    told, ask_at_s = None, 0.0
+    told = None
     while is_wanted():
         seen = Observation(observer, None, until_s)
         step, is_late = next_step(record, seen), time.monotonic() > until_s
         if isinstance(step, Begin):
             return step, seen
-        if isinstance(step, Wait) and (
-            is_late or (step.reason is Reason.VACANCY and record.desired is not DesiredState.CALL)
-        ):
+        if step == End(Ending.DRAINED) or (isinstance(step, Wait) and is_late):
+            why = seen.explain(step.reason if isinstance(step, Wait) else Reason.VACANCY, record.desired)
             advice = " If it is to stay, add a node, or call 'concoord drain --undo'." if seen.is_drained else ""
-            raise ConfigurationError(
-                f"{observer.name!r} cannot start. {seen.explain(step.reason, record.desired)}{advice}"
-            )
+            raise ConfigurationError(f"{observer.name!r} cannot start. {why}{advice}")
         if isinstance(step, Wait) and step != told:
             level = logging.INFO if step.reason is Reason.SUCCESSOR else logging.WARNING
             logger.log(level, "%r waits. %s", observer.name, seen.explain(step.reason, record.desired))
             told = step
-        elif isinstance(step, AskForHandOver) and not is_late and time.monotonic() >= ask_at_s:
-            ask_at_s = _ask_for_hand_over(observer.chain, seen, Successor(record.cluster))
+        elif isinstance(step, AskForHandOver) and not is_late and time.monotonic() >= observer.ask_at_s:
+            _ask_for_hand_over(observer, seen, Successor(record.cluster))
         elif isinstance(step, End) or is_late:
-            if ask_at_s:
-                _withdraw_request(observer.chain)
+            if seen.has_asked:
+                _withdraw_request(observer)
             if is_wanted():  # Otherwise the owner may be a run that this cluster has just started.
                 raise ConfigurationError(_refusal(observer, seen))
         time.sleep(_ROUND_S)
@@ -196,7 +194,7 @@ def _hosts(manifest: Manifest) -> str:
 
 def _inherited(config: Config, given: Mapping[str, Any], last: Manifest) -> Config:
     """Return ``config`` with the limits and timeouts of the run that wrote ``last``, except for those in ``given``."""
-    names = (Config.__struct_fields__ & last.owner.settings.keys()) - {*given, *_OF_CLUSTER}
+    names = (Config.__struct_fields__ & last.owner.settings.keys()) - {*given, *_NOT_INHERITED}
     return replace(config, **{name: getattr(last.owner.config, name) for name in names})
 
 
@@ -219,7 +217,7 @@ def _plan_of(
     ``secret`` is that of the run that is replaced. Raises ConfigurationError if there are no nodes for the members, or
     if the nodes' disks have an ensemble that is later than the archive's.
     """
-    has_members, chain = step.state is not OwnershipState.CLIENT, Chain(config.archive, name)
+    has_members, chain = step.has_members, Chain(config.archive, name)
     if has_members:
         members.await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     on_disks, replaced = find_replaced(config.storage, name) if config.storage and has_members and last else (0, ())
@@ -231,7 +229,7 @@ def _plan_of(
         )
     if step.secret is not Secret.KEPT:
         is_asked = step.secret is Secret.ASKED
-        secret = _join(chain, config.archive, last, step.state) if last and is_asked else gcs.new_secret()
+        secret = _join(chain, config.archive, last, step) if last and is_asked else gcs.new_secret()
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:
@@ -246,7 +244,7 @@ def _plan_of(
     return Plan(*identity, None, replaced, data_name, cluster, is_first=step.source is Source.NOTHING)
 
 
-def _join(chain: Chain, url: str, manifest: Manifest, part: OwnershipState) -> bytes:
+def _join(chain: Chain, url: str, manifest: Manifest, step: Begin) -> bytes:
     """Ask a manifest's owner for its secret. Return nothing if it does not answer soon, or is no longer the owner."""
     from concoord_ray.archive.join_requests import JoinRequest  # noqa: PLC0415  # Its ciphers would slow every start.
 
@@ -255,9 +253,8 @@ def _join(chain: Chain, url: str, manifest: Manifest, part: OwnershipState) -> b
     owner, ask_at_s = manifest.owner, 0.0
     while (secret := join_request.secret()) is None:
         if time.monotonic() >= ask_at_s:
-            if ask_at_s and (
-                time.monotonic() > until_s or not claiming.members_answer(manifest.members, owner.ensemble)
-            ):
+            is_late = time.monotonic() > until_s
+            if ask_at_s and (is_late or not claiming.members_answer(manifest.members, owner.ensemble)):
                 return b""
             join_request.ask()
             ask_at_s = time.monotonic() + _ASK_AGAIN_S
@@ -267,25 +264,25 @@ def _join(chain: Chain, url: str, manifest: Manifest, part: OwnershipState) -> b
     more = "It takes over when that cluster ends; with init(takeover=False) or CONCOORD_TAKEOVER=0 it would only call."
     logger.warning(
         "this cluster joins the ensemble of %s (%s) as a %s. It runs on %s, in the cluster whose head is %s. %s",
-        *(chain, owner.ensemble, part.value, _hosts(manifest), join_request.head),
-        more if part is OwnershipState.GUEST else "It never takes over.",
+        *(chain, owner.ensemble, step.state.value, _hosts(manifest), join_request.head),
+        more if step.has_members else "It never takes over.",
     )
     return secret
 
 
-def _ask_for_hand_over(chain: Chain, seen: Observation, successor: Successor) -> float:
-    """Write the request, and return when to write it again."""
+def _ask_for_hand_over(observer: Observer, seen: Observation, successor: Successor) -> None:
     from concoord_ray.archive.join_requests import ask_for_hand_over  # noqa: PLC0415
 
     assert seen.last is not None
-    ask_for_hand_over(chain.bucket, seen.last.owner.run_id, successor)
-    return time.monotonic() + _ASK_AGAIN_S
+    ask_for_hand_over(observer.chain.bucket, seen.last.owner.run_id, successor)
+    observer.ask_at_s = time.monotonic() + _ASK_AGAIN_S
 
 
-def _withdraw_request(chain: Chain) -> None:
+def _withdraw_request(observer: Observer) -> None:
     from concoord_ray.archive.join_requests import withdraw_request  # noqa: PLC0415
 
-    withdraw_request(chain.bucket)
+    withdraw_request(observer.chain.bucket)
+    observer.ask_at_s = 0.0
 
 
 # The steps of a cluster that has a run.
@@ -302,16 +299,14 @@ class Controller:
         self._plan = plan
         self._saved = saved
         self._progress = progress
-        #: How long a claim waits for its members. Only the actor limits that, since it then looks again.
+        #: How long a claim waits for its members. Only the actor limits that, since it then tries again.
         self._start_timeout_s = math.inf
         self._observer = Observer(plan.name, plan.config)
-        #: The run whose requests the observer's request handler reads, and when it reads them next.
+        #: The run whose requests the observer's ``join_handler`` reads, and when it reads them next.
         self._served, self._serve_at_s = "", 0.0
         #: This guest's last offer, with the id of the run that it was made to; and when to check it next.
         self._offered: tuple[str, Successor] | None = None
         self._offer_at_s = 0.0
-        #: When to repeat the request for a hand-over; 0 if none has been made.
-        self._ask_at_s = 0.0
         #: How often the current run has begun to claim.
         self._attempts = 0
 
@@ -333,7 +328,7 @@ class Controller:
                 logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
                 told = str(error)
                 with contextlib.suppress(Exception):  # It is in the log.
-                    _note(run, "", told)
+                    _record_obstacle(run, "", told)
             self.woken.wait(pause_s)
             self.woken.clear()
 
@@ -350,41 +345,37 @@ class Controller:
         record = run.ownership
         assert record is not None
         if run.phase is Phase.ENDING:
-            if (
-                run.is_guest and record.desired is DesiredState.LEAVE
-            ):  # This actor was interrupted while it removed the run.
+            if record.has_left:  # This actor was interrupted while it removed the run.
                 members.destroy(run.plan)
             return _ROUND_S
         self._serve_guests(run)
         seen = Observation(self._observer, run, until_s)
         step = next_step(record, seen)
-        if self._ask_at_s and record.desired is not DesiredState.OWN:
-            if run.is_guest:
-                _withdraw_request(self._observer.chain)
-            self._ask_at_s = 0.0
         if isinstance(step, Wait):
-            return self._wait(run, step.reason, seen)
+            return self._wait(run, step, seen)
         if isinstance(step, AskForHandOver):
-            if time.monotonic() >= self._ask_at_s:
+            if time.monotonic() >= self._observer.ask_at_s:
                 successor = self._offer(run, seen) if seen.can_call_owner else Successor(record.cluster)
-                self._ask_at_s = _ask_for_hand_over(self._observer.chain, seen, successor)
+                _ask_for_hand_over(self._observer, seen, successor)
             return _HURRIED_S
         if owner := ownership.owner_to_join(record, step, seen):
             self._announce(owner)
         if isinstance(step, Begin):
             self._begin(run, step, seen)
+        elif isinstance(step, WithdrawRequest):
+            _withdraw_request(self._observer)
         elif isinstance(step, End):
-            self._end(run, seen)
+            self._end(run, step, seen)
         elif gcs.change_ownership(run, ownership.after(record, step)):
             return self._perform(run, step, seen, until_s)
         return 0.0
 
     def _perform(self, run: Run, step: Follow | ClaimAfter | Release, seen: Observation, until_s: float) -> float:
         if isinstance(step, ClaimAfter):
-            self._attempts += 1
-            is_hopeful = self._attempts <= _HOPEFUL_CLAIMS
-            with claiming.callers_waiting(run.plan, step.after_manifest) if is_hopeful else contextlib.nullcontext():
-                self._claim(run, step.after_manifest, seen.last, until_s)
+            self._attempts, self._observer.ask_at_s = self._attempts + 1, 0.0
+            is_awaited = self._attempts <= _AWAITED_CLAIMS
+            with claiming.callers_waiting(run.plan, step.after_manifest) if is_awaited else contextlib.nullcontext():
+                self._claim(run, step, seen.last, until_s)
         elif isinstance(step, Release):
             archive_requests.end_run(run.plan, step.successor)
             if run.is_owner:
@@ -393,15 +384,15 @@ class Controller:
             return _HURRIED_S
         return 0.0
 
-    def _wait(self, run: Run, reason: Reason, seen: Observation) -> float:
+    def _wait(self, run: Run, step: Wait, seen: Observation) -> float:
         assert run.ownership is not None
-        obstacle = seen.explain(reason, run.ownership.desired)
-        if run.is_guest and run.has_members and reason is Reason.SETTLED:
+        reason, obstacle = step.reason, seen.explain(step.reason, run.ownership.desired)
+        if step.offers:
             try:
                 self._offer(run, seen)
             except ConfigurationError as error:  # Its clients are served all the same.
                 obstacle = f"This cluster is not ready to take over. {error}"
-        _note(run, reason, obstacle)
+        _record_obstacle(run, reason, obstacle)
         if reason is Reason.SUCCESSOR:
             return _HURRIED_S
         is_idle = reason is Reason.VACANCY or (run.is_owner and reason is Reason.SETTLED)
@@ -426,10 +417,8 @@ class Controller:
         if not run.is_owner or time.monotonic() < self._serve_at_s:
             return
         if observer.join_handler is None or self._served != plan.run_id:
-            observer.join_handler, self._served = (
-                JoinHandler(observer.chain.bucket, plan.run_id, plan.secret),
-                plan.run_id,
-            )
+            observer.join_handler = JoinHandler(observer.chain.bucket, plan.run_id, plan.secret)
+            self._served = plan.run_id
         self._serve_at_s = time.monotonic() + _RESTING_S
         with contextlib.suppress(ArchiveUnavailable):  # The leader reports that. A fenced run must still be removed.
             if observer.join_handler.answer():
@@ -462,48 +451,47 @@ class Controller:
     def _begin(self, run: Run, step: Begin, seen: Observation) -> None:
         assert run.ownership is not None
         old, until_s = run.plan, time.monotonic() + _START_TIMEOUT_S
-        last = None if step.state is OwnershipState.CLIENT and step.secret is Secret.KEPT else seen.last
+        last = seen.last if step.needs_manifest else None
         plan = _plan_of(step, old.name, old.config, old.first_run_id, old.secret, last, until_s)
         if plan is not None and gcs.succeed(run, _with_record(Run(plan), run.ownership, step, last)):
             self._attempts = 0
             members.remove_succeeded(old, plan)
 
-    def _end(self, run: Run, seen: Observation) -> None:
+    def _end(self, run: Run, step: End, seen: Observation) -> None:
         assert run.ownership is not None
-        if run.ownership.desired is DesiredState.RECOVER:
+        if step.why is Ending.RECOVERY_FAILED:
             members.destroy(run.plan)
             raise claiming.ClaimLost(
                 f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
                 f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
                 f"source= and force=True."
             )
-        if run.ownership.desired is not DesiredState.LEAVE:
+        if step.why is Ending.OTHER_OWNER:
             logger.warning("%s", _refusal(self._observer, seen))
-        if gcs.change_ownership(run, replace(run.ownership, desired=DesiredState.LEAVE)):
+        if gcs.change_ownership(run, ownership.after(run.ownership, step)):
             members.destroy(run.plan)
 
-    def _claim(self, run: Run, after_manifest: int, last: Manifest | None, until_s: float) -> None:
+    def _claim(self, run: Run, step: ClaimAfter, last: Manifest | None, until_s: float) -> None:
         assert run.ownership is not None
         plan, chain, saved = run.plan, self._observer.chain, self._saved
-        is_locked_here = last is not None and last.owner.run_id == plan.run_id
-        previous = chain.read(after_manifest) if is_locked_here and after_manifest else last
+        previous = chain.read(step.after_manifest) if step.is_written and step.after_manifest else last
         is_restored = previous is not None and run.ownership.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
             saved = chain.state(previous)
-        claim = (lambda *_: None) if is_locked_here else functools.partial(claiming.claim, plan, previous)
+        claim = (lambda *_: None) if step.is_written else functools.partial(claiming.claim, plan, previous)
         try:
             self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
-        except claiming.ClaimLost as error:  # The next look shows by whom.
+        except claiming.ClaimLost as error:  # The next observation shows who has claimed the archive.
             logger.info("%s", error)
             return
         if self._restored is not None and self._restored.has_quarantines:
             retry_missing_code(connection_to(plan.name, plan.ensemble).client)
         if previous is not None and is_restored and self._restored is not None:
-            claiming.tell_of_start(plan, previous, self._restored)
+            claiming.log_start(plan, previous, self._restored)
 
 
-def _note(run: Run | None, reason: str, obstacle: str) -> None:
-    """Record what the controller waits for, unless the run has left its place."""
+def _record_obstacle(run: Run | None, reason: str, obstacle: str) -> None:
+    """Record what the controller waits for, unless the run's record has changed meanwhile."""
     if run is not None and (run.waits_for, run.obstacle) != (reason, obstacle):
         gcs.succeed(run, replace(run, waits_for=reason, obstacle=obstacle))
 
@@ -526,12 +514,12 @@ class ControllerActor:
         ray.kill(own, no_restart=True)
 
     def wake(self) -> None:
-        """Make the controller look again now."""
+        """Make the controller take its next step now."""
         self._controller.woken.set()
 
 
 def wake_controller(plan: Plan) -> None:
-    """Have the controller look again now. It is started, in the members' environment, if there is none."""
+    """Have the controller take its next step now. If there is none, start it in the members' environment."""
     (actors.find_actor(plan.controller_name) or environment.with_members_environment(plan, _create)).wake.remote()
 
 

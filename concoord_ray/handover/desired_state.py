@@ -62,7 +62,7 @@ def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours:
 
 
 def _start_own(plan: Plan, until_s: float) -> None:
-    """Start the members of a cluster's first run in this process, which so gets the errors. Remove it if that fails."""
+    """Start the members of a cluster's first run here, so that the caller gets the errors. Remove it if that fails."""
     try:
         controller.Controller(plan).claim(until_s)
         if (run := gcs.find_run(plan)) is not None and run.is_guest and run.has_members:
@@ -121,9 +121,7 @@ def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
     elif must_own:
         why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
     else:
-        why = (
-            "" if run.obstacle else "Its controller, an actor on the head node, has not started: see 'ray logs actor'."
-        )
+        why = "" if run.obstacle else "Its controller, an actor on the head, has not started: see 'ray logs actor'."
     return ConfigurationError(f"{name!r} is not ready in this cluster. {why} {run.obstacle}".replace("  ", " ").strip())
 
 
@@ -187,9 +185,8 @@ def _not_stopped(run: Run) -> Exception:
     if run.is_owner:
         return archive_requests.trouble(plan, archive_requests.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
-    if not (run.is_guest or run.is_claiming) and not (
-        (report := archive_requests.find_report(plan)) and report.is_over
-    ):
+    is_releasing = not (run.is_guest or run.is_claiming)
+    if is_releasing and not ((report := archive_requests.find_report(plan)) and report.is_over):
         outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
         return archive_requests.trouble(plan, report, outcome)
     return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from concoord_ray.archive.join_requests import JoinHandler
     from concoord_ray.cluster.directory_watch import DirectoryWatch
 
-#: How many objects, and holders of each, are looked at; and how many holders a message names.
+#: How many objects, and holders of each, are listed; and how many holders a message names.
 _LISTED, _NAMED = 10_000, 10
 #: A successor that answers has this many times ``archive_takeover_s`` to claim. Then it counts as stuck.
 _SUCCESSOR_TIMEOUTS = 20
@@ -70,7 +70,7 @@ def find_ready_guest(plan: Plan) -> Successor | None:
 
 
 class Observer:
-    """Remembers, from one look to the next, the last manifest and since when things have been as they are."""
+    """Remembers between observations the last manifest, its age, and when a drain began."""
 
     def __init__(self, name: str, config: Config) -> None:
         self.name = name
@@ -80,6 +80,8 @@ class Observer:
         self.join_handler: JoinHandler | None = None
         #: That run's directory, which saves asking its replicas while all is well.
         self.watch: DirectoryWatch | None = None
+        #: When to repeat this cluster's request for a hand-over; 0 if it has none.
+        self.ask_at_s = 0.0
         self.drained_since_s: float | None = None
         self._last: Manifest | None = None
         self._last_since_s = 0.0
@@ -109,7 +111,7 @@ class Observer:
 
 
 class Observation(Facts):
-    """One look around, which implements ``Facts``. Each fact is found out when it is first read."""
+    """The ``Facts`` for one step. Each fact is found out when it is first read."""
 
     def __init__(self, observer: Observer, run: Run | None, until_s: float) -> None:
         self._observer = observer
@@ -146,7 +148,7 @@ class Observation(Facts):
 
     @property
     def other_version(self) -> str:
-        """How the versions of the last owner differ from this process's; empty if they do not."""
+        """The way in which the last owner's versions differ from this process's; empty if they do not."""
         assert self.last is not None
         owner = self.last.owner
         if owner.protocol != PROTOCOL_VERSION:
@@ -191,7 +193,12 @@ class Observation(Facts):
         if self.report is not None and self.report.is_over:
             return Writing.OVER
         is_working = self.report is not None and self.report.is_working and not self.report.is_ending
-        return Writing.WORKING if is_working else Writing.HINDERED
+        return Writing.WORKING if is_working else Writing.BLOCKED
+
+    @property
+    @override
+    def has_asked(self) -> bool:
+        return bool(self._observer.ask_at_s)
 
     @cached_property
     @override
@@ -228,7 +235,7 @@ class Observation(Facts):
     @property
     @override
     def delays_drain(self) -> bool:
-        """A drain by Ray itself has no timeout that could be waited for."""
+        """Only ``concoord drain`` sets a timeout, so a drain by Ray itself is never delayed."""
         patience_s = min(map(gcs.drain_patience_s, draining_nodes() | gcs.drained_nodes()), default=0.0)
         return time.monotonic() - (self._observer.drained_since_s or 0.0) < patience_s and self._may_hold("")
 
@@ -248,11 +255,8 @@ class Observation(Facts):
         if reason is Reason.WRITER:
             return "There is no leader." if self.report is None else self.report.error or "The archive is behind."
         if reason is Reason.VACANCY:
-            why = (
-                "it was started with takeover=False or CONCOORD_TAKEOVER=0"
-                if desired is DesiredState.CALL
-                else "it is drained"
-            )
+            only_calls = desired is DesiredState.CALL
+            why = "it was started with takeover=False or CONCOORD_TAKEOVER=0" if only_calls else "it is drained"
             return f"No cluster runs the ensemble of {chain}, and this one may not, because {why}."
         if reason is Reason.SUCCESSOR:
             return f"{chain} is being handed over to another cluster."

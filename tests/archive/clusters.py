@@ -1,7 +1,7 @@
 """A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.ownership``.
 
-A step is split into a look and an action, and anything may happen between the two. That stands for pauses of any
-length. A cluster's own leader may also write in the middle of a look, after the last manifest was read. An action may
+A step is split into an observation and an action, and anything may happen between the two. That stands for pauses of any
+length. A cluster's own leader may also write during an observation, after the chain was read. An action may
 be cut short at each of its writes, which stands for crashes and for lost answers. The members of a run are reduced to
 what they do to the chain: write a manifest, write the release, be fenced, or die.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -31,10 +32,12 @@ from concoord_ray.archive.ownership import (
     Source,
     Step,
     Wait,
+    WithdrawRequest,
     Writing,
 )
 from concoord_ray.paxos.messages import Member, Role
 
+CALL, STAND_BY, OWN = DesiredState.CALL, DesiredState.STAND_BY, DesiredState.OWN
 SERVING = (OwnershipState.OWNER, OwnershipState.RELEASING)
 REGISTRY = (Contact(Member(Role.REGISTRY, 0, 1), "host", 1),)
 
@@ -106,6 +109,10 @@ def run_id(cluster: Cluster) -> str:
     return cluster.ownership.run.run_id if cluster.ownership and cluster.ownership.run else ""
 
 
+def has_asked(world: World, own: Cluster) -> bool:
+    return bool(world.request and own.ownership and world.request[1].cluster == own.ownership.cluster)
+
+
 def offer_of(record: OwnershipRecord) -> Successor:
     return Successor(record.cluster, record.run.run_id, REGISTRY) if record.run else Successor(record.cluster)
 
@@ -119,6 +126,7 @@ class Observation:
     def __init__(self, world: World, own: Cluster, *, holds_here: bool = False) -> None:
         self.last, self.is_silent, self.is_drained = world.last, world.is_silent, own.is_drained
         self.holds_here = holds_here
+        self.has_asked = has_asked(world, own)
         self._world, self._own = world, own
 
     @property
@@ -141,8 +149,8 @@ class Observation:
 
     @property
     def ready_guest(self) -> Successor | None:
-        all_records = (each.ownership for each in self._world.clusters if each.ownership and not each.is_cut_off)
-        return next((offer_of(record) for record in all_records if record.state is OwnershipState.GUEST), None)
+        records = (each.ownership for each in self._world.clusters if each.ownership and not each.is_cut_off)
+        return next((offer_of(record) for record in records if record.state is OwnershipState.GUEST), None)
 
 
 def begin(world: World, index: int, step: Begin, last: Manifest | None) -> World:
@@ -208,14 +216,16 @@ def act(world: World, index: int, step: Step, seen: Manifest | None) -> Iterator
         yield world.having(index, ownership=None)
     elif isinstance(step, AskForHandOver) and seen is not None:
         yield world._replace(request=(seen.owner.run_id, offer_of(record)))
+    elif isinstance(step, WithdrawRequest):
+        yield world._replace(request=None)
     elif isinstance(step, (Follow, ClaimAfter, Release)):
         record = ownership.after(record, step)
         yield (world := world.having(index, ownership=record))
-        if isinstance(step, ClaimAfter):
-            is_locked_here = seen is not None and seen.owner == record.run
-            if claimed := world if is_locked_here else claim(world, index, step.after_manifest):
-                yield claimed
-                yield claimed.having(index, ownership=record.as_owner(), is_ahead=True)
+        if not isinstance(step, ClaimAfter):
+            return
+        if claimed := world if step.is_written else claim(world, index, step.after_manifest):
+            yield claimed
+            yield claimed.having(index, ownership=record.as_owner(), is_ahead=True)
 
 
 def seen(world: World, index: int, own: Cluster | None = None) -> Step | None:
@@ -225,19 +235,13 @@ def seen(world: World, index: int, own: Cluster | None = None) -> Step | None:
         return None
     step = ownership.next_step(own.ownership, Observation(world, own))
     if isinstance(step, End) and goes_on_elsewhere(world, own.ownership):
-        check(
-            ownership.next_step(own.ownership, Observation(world, own, holds_here=True)) != step,
-            "S9: holders are cut off",
-        )
+        with_holders = ownership.next_step(own.ownership, Observation(world, own, holds_here=True))
+        check(with_holders != step, "S9: holders are cut off")
     waits_for = step.reason if isinstance(step, Wait) else ""
     if not own.ownership.is_owner:
-        check(
-            not ownership.is_fulfilled(own.ownership, waits_for, DesiredState.OWN), "S11: take_over returns in a guest"
-        )
-        check(
-            own.ownership.remote_owner or not ownership.is_fulfilled(own.ownership, waits_for, None),
-            "S11: nobody is called",
-        )
+        returns = partial(ownership.is_fulfilled, own.ownership, waits_for)
+        check(not returns(DesiredState.OWN), "S11: take_over returns in a guest")
+        check(own.ownership.remote_owner or not returns(None), "S11: nobody is called")
     if own.is_drained and own.ownership.run and not ownership.holds_up_drain(own.ownership, is_drained=True):
         check(own.ownership.state is OwnershipState.CLIENT, "S12: a drain returns while members may serve")
     return None if isinstance(step, Wait) else step
@@ -283,37 +287,30 @@ def disturbances(world: World, index: int) -> Iterator[World]:
         return
     failed = world._replace(has_failed=True)
     lossy = world.lossy | {record.run.ensemble} if record.run and own.is_ahead else world.lossy
-    yield failed._replace(lossy=lossy).having(index, ownership=None, chosen=None, is_ahead=False, is_over=False)
+    lost = failed._replace(lossy=lossy).having(index, ownership=None, chosen=None, is_ahead=False, is_over=False)
+    yield lost
     if world.last is not None and world.last.owner == record.run and not own.is_over:
         yield failed._replace(is_silent=True).having(index, is_cut_off=True)  # From the bucket and the others.
         yield failed.having(index, is_cut_off=True)  # It goes on writing.
         if world.clusters[-1].ownership and not world.clusters[-1].n_runs:
             yield failed.having(len(world.clusters) - 1, disks=record.run, chosen=None)
-    if record.state is None or record.desired is DesiredState.RECOVER:
-        return
     if not own.is_drained:
         yield world.having(index, is_drained=True)
+    if record.state is None or record.desired is DesiredState.RECOVER:
+        return
     for desired in desired_states_after_requests(record, own.first_desired) - {record.desired}:
         yield world.having(index, ownership=replace(record, desired=desired), chosen=None)
     if record.state is OwnershipState.OWNER and not own.is_drained:  # A drained cluster refuses a recovery.
         recovering = OwnershipRecord(record.cluster, DesiredState.RECOVER, deposed=run_id(own))
-        yield failed._replace(lossy=lossy).having(
-            index, ownership=recovering, chosen=None, is_ahead=False, is_over=False
-        )
+        yield lost.having(index, ownership=recovering)
 
 
 def desired_states_after_requests(record: OwnershipRecord, earlier: DesiredState) -> set[DesiredState]:
     """Return the cluster's desired state after each request of a user, and after the failure of the last one."""
-    after = {
-        ownership.requested(record, "", desired)
-        for desired in (None, DesiredState.CALL, DesiredState.STAND_BY, DesiredState.OWN)
-    }
-    check(
-        record.desired is DesiredState.CALL or DesiredState.CALL not in after,
-        "S10: a cluster loses the right to take over",
-    )
+    after = {ownership.requested(record, "", desired) for desired in (None, CALL, STAND_BY, OWN)}
+    check(record.desired is CALL or CALL not in after, "S10: a cluster loses the right to take over")
     undone = ownership.withdrawn(record, record.desired, earlier)
-    check(undone is not DesiredState.OWN, "S10: a failed take_over goes on asking")
+    check(OWN not in (undone, ownership.withdrawn(record, record.desired, OWN)), "S10: a take_over goes on asking")
     if record.desired is DesiredState.LEAVE:  # An init ends a shutdown that only waits for holders.
         after.add(ownership.requested(record, Reason.HOLDERS if record.is_outside else "", None))
     return {*after, undone, ownership.requested(record, "", DesiredState.LEAVE)}
@@ -360,19 +357,18 @@ def check_settles(world: World, settled: set[World]) -> None:
 
 
 def check_is_settled(world: World) -> None:
-    all_records = [(each.ownership, each.is_drained) for each in world.clusters if each.ownership is not None]
-    owners = [record for record, _ in all_records if record.state is OwnershipState.OWNER]
-    may_own = any(record.desired is not DesiredState.CALL and not is_drained for record, is_drained in all_records)
+    records = [(each.ownership, each.is_drained) for each in world.clusters if each.ownership is not None]
+    owners = [record for record, _ in records if record.state is OwnershipState.OWNER]
+    may_own = any(record.desired is not DesiredState.CALL and not is_drained for record, is_drained in records)
     check(len(owners) == may_own, f"S8: the archive has {len(owners)} owners")
-    check(
-        all(
-            record.desired in (DesiredState.CALL, DesiredState.STAND_BY)
-            for record, is_drained in all_records
-            if not is_drained
-        ),
-        "S8: a desired state",
-    )
-    for record, _ in all_records if owners else ():
+    check(all(is_drained or record.desired in (CALL, STAND_BY) for record, is_drained in records), "S8: a request")
+    for own in world.clusters:
+        if (record := own.ownership) and record.is_outside and record.desired is not OWN:
+            check(not has_asked(world, own), "S10: a request for a hand-over stays in the bucket")
+            offers = ownership.next_step(record, Observation(world, own)) == Wait(Reason.SETTLED, offers=True)
+            check(offers or record.desired is CALL or own.is_drained, "S8: a guest does not offer its members")
+            check(record.has_members or not offers, "S8: a client offers members")
+    for record, _ in records if owners else ():
         owner = owners[0].run
         assert owner is not None
         follows = record.remote_owner and record.remote_owner.run_id == owner.run_id and record.run

@@ -1,4 +1,4 @@
-"""Every state that clusters can reach around one archive keeps the rules S1 to S9, and the search can fail."""
+"""Every state that clusters can reach around one archive keeps the rules S1 to S12, and the search can fail."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from concoord_ray.archive.ownership import (
     ClaimAfter,
     DesiredState,
     End,
+    Ending,
     Follow,
     OwnershipRecord,
     OwnershipState,
@@ -49,9 +50,9 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
 @pytest.mark.parametrize(
     ("function", "right", "wrong", "rule"),
     [
-        ("next_step", "(seen.is_silent and not seen.owner_answers)", "not seen.owner_answers", "S1"),
+        ("_from_outside", "(seen.is_silent and not seen.owner_answers)", "not seen.owner_answers", "S1"),
         ("_while_claiming", "number == record.after_manifest", "True", "S1"),
-        ("_without_owner", "Secret.KEPT, last.owner.generation if last else 0", "Secret.KEPT, -1", "S2"),
+        ("_without_owner", "Secret.KEPT, generation", "Secret.KEPT, -1", "S2"),
         ("_without_owner", 'owner.ensemble if is_released else ""', "owner.ensemble", "S3"),
         ("_while_releasing", "if seen.writing is Writing.OVER", "if True", "S4"),
         ("_may_own", "(DesiredState.CALL, DesiredState.LEAVE)", "(DesiredState.LEAVE,)", "S5"),
@@ -63,12 +64,10 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
         ("withdrawn", "record.desired is desired is DesiredState.OWN", "False", "S10"),
         ("is_fulfilled", "waits_for == Reason.SETTLED", "bool(waits_for)", "S11"),
         ("holds_up_drain", "record.has_members", "not record.is_outside", "S12"),
-        (
-            "next_step",
-            "record.remote_owner is not None and not seen.holds_here",
-            "not (record.remote_owner and seen.holds_here)",
-            "S9",
-        ),
+        ("_from_outside", "is not None and not seen.holds_here", "is not None", "S9"),
+        pytest.param("_from_outside", "seen.has_asked", "False", "S10", marks=pytest.mark.slow),
+        ("_beside_owner", "offers=state is OwnershipState.GUEST", "offers=True", "S8"),
+        ("_while_claiming", "is_written=True", "is_written=False", "S8"),
     ],
 )
 def test_the_search_finds_a_planted_fault(
@@ -84,7 +83,7 @@ def test_the_search_finds_a_planted_fault(
         search((STAND_BY, CALL if rule == "S5" else STAND_BY), 2)
 
 
-GUEST = Successor("green", "guest")
+GUEST, FAILED = Successor("green", "guest"), End(Ending.RECOVERY_FAILED)
 
 
 @pytest.mark.parametrize(
@@ -93,7 +92,7 @@ GUEST = Successor("green", "guest")
         (STAND_BY, {}, Wait(Reason.HOLDERS)),
         (STAND_BY, {"ready_guest": GUEST}, Release(GUEST)),
         (STAND_BY, {"delays_drain": False}, Release(None)),
-        (STAND_BY, {"ready_guest": GUEST, "writing": Writing.HINDERED}, Wait(Reason.WRITER)),
+        (STAND_BY, {"ready_guest": GUEST, "writing": Writing.BLOCKED}, Wait(Reason.WRITER)),
         (DesiredState.LEAVE, {}, Release(None)),
     ],
 )
@@ -106,7 +105,7 @@ def test_a_drain_waits_for_holders_only_without_a_successor(
 
 
 @pytest.mark.parametrize(
-    ("desired", "part", "step", "owner"),
+    ("desired", "state", "step", "owner"),
     [
         (STAND_BY, OwnershipState.OWNER, Release(GUEST), "guest"),
         (DesiredState.LEAVE, OwnershipState.OWNER, Release(GUEST), ""),
@@ -116,18 +115,18 @@ def test_a_drain_waits_for_holders_only_without_a_successor(
     ],
 )
 def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
-    desired: DesiredState, part: OwnershipState, step: Any, owner: str
+    desired: DesiredState, state: OwnershipState, step: Any, owner: str
 ) -> None:
     last = Manifest(1, ManifestKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
-    assert ownership.owner_to_join(OwnershipRecord("blue", desired, part), step, seen) == owner
+    assert ownership.owner_to_join(OwnershipRecord("blue", desired, state), step, seen) == owner
 
 
 @pytest.mark.parametrize(("generation", "step"), [(5, Begin), (6, ClaimAfter)])
 def test_a_guests_members_claim_only_with_a_higher_generation_than_the_last_owners(generation: int, step: type) -> None:
     release = Manifest(1, ManifestKind.RELEASE, RunInfo("theirs", "id", 5, "id", 1, "3"), 0, 0, 0)
     record = OwnershipRecord("blue", STAND_BY, OwnershipState.GUEST, RunInfo("ours", "id", generation, "id", 1, "3"))
-    seen: Any = SimpleNamespace(last=release, is_drained=False)
+    seen: Any = SimpleNamespace(last=release, is_drained=False, has_asked=False)
     assert isinstance(next_step(record, seen), step)
 
 
@@ -159,57 +158,44 @@ def test_a_start_prefers_the_disks_unless_the_archive_is_known_to_have_everythin
 def test_a_client_of_an_archive_without_an_owner_waits_for_one_unless_it_is_leaving(
     desired: DesiredState, step: Any
 ) -> None:
-    seen: Any = SimpleNamespace(last=None, holds_here=True)
-    assert (
-        next_step(OwnershipRecord("blue", desired, OwnershipState.CLIENT, remote_owner=RemoteOwner("green", ())), seen)
-        == step
-    )
+    seen: Any = SimpleNamespace(last=None, holds_here=True, has_asked=False)
+    record = OwnershipRecord("blue", desired, OwnershipState.CLIENT, remote_owner=RemoteOwner("green", ()))
+    assert next_step(record, seen) == step
 
 
 def test_a_new_guest_calls_the_owner_from_which_it_has_the_secret() -> None:
     owner = RunInfo("theirs", "id", 0, "id", 1, "3")
     last = Manifest(1, ManifestKind.LOG, owner, 0, 0, 0, members=REGISTRY)
-    record = ownership.begun(
-        OwnershipRecord("blue", STAND_BY), Begin(OwnershipState.GUEST, "id", Secret.ASKED), owner, last
-    )
+    step = Begin(OwnershipState.GUEST, "id", Secret.ASKED)
+    record = ownership.begun(OwnershipRecord("blue", STAND_BY), step, owner, last)
     assert record.remote_owner == RemoteOwner("theirs", REGISTRY)
 
 
-def test_a_drained_cluster_refuses_a_recovery_before_it_stops_anything() -> None:
-    seen: Any = SimpleNamespace(is_drained=True)
-    assert next_step(OwnershipRecord("blue", DesiredState.RECOVER), seen) == Wait(Reason.VACANCY)
+@pytest.mark.parametrize("desired", [DesiredState.RECOVER, STAND_BY])
+def test_a_drained_cluster_refuses_to_recover_or_to_start(desired: DesiredState) -> None:
+    seen: Any = SimpleNamespace(last=None, is_drained=True)
+    assert next_step(OwnershipRecord("blue", desired), seen) == End(Ending.DRAINED)
 
 
-@pytest.mark.parametrize(("writer", "step"), [("deposed", ClaimAfter(2)), ("another", End()), (None, End())])
+@pytest.mark.parametrize(("writer", "step"), [("deposed", ClaimAfter(2)), ("another", FAILED), (None, FAILED)])
 def test_a_recovery_claims_after_a_late_manifest_only_if_the_deposed_run_has_written_it(
     writer: str | None, step: Any
 ) -> None:
     last = writer and Manifest(2, ManifestKind.LOG, RunInfo(writer, "id", 0, "id", 1, "3"), 0, 0, 0)
     seen: Any = SimpleNamespace(last=last, is_drained=False)
-    assert (
-        next_step(
-            OwnershipRecord("blue", DesiredState.RECOVER, OwnershipState.CLAIMING, after_manifest=1, deposed="deposed"),
-            seen,
-        )
-        == step
-    )
+    record = OwnershipRecord("blue", DesiredState.RECOVER, OwnershipState.CLAIMING, after_manifest=1, deposed="deposed")
+    assert next_step(record, seen) == step
 
 
 def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
-    seen: Any = SimpleNamespace(holds_here=False)
-    assert (
-        next_step(
-            OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.GUEST, remote_owner=RemoteOwner("green", ())),
-            seen,
-        )
-        == End()
-    )
+    seen: Any = SimpleNamespace(holds_here=False, has_asked=False)
+    record = OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.GUEST, remote_owner=RemoteOwner("green", ()))
+    assert next_step(record, seen) == End()
 
 
 def test_a_cluster_that_has_missed_its_own_release_follows_the_successor_before_it_leaves() -> None:
     run = RunInfo("run", "id", 0, "id", 1, "3")
     release = Manifest(1, ManifestKind.RELEASE, run, 0, 0, 0, successor=Successor("green", "guest", REGISTRY))
-    seen: Any = SimpleNamespace(last=release, is_silent=False)
-    assert next_step(OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.CLIENT, run), seen) == Follow(
-        RemoteOwner("guest", REGISTRY)
-    )
+    seen: Any = SimpleNamespace(last=release, is_silent=False, has_asked=False)
+    record = OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.CLIENT, run)
+    assert next_step(record, seen) == Follow(RemoteOwner("guest", REGISTRY))

@@ -130,15 +130,15 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str
 ) -> None:
     parts = Mock(**{"_is_released.return_value": False, "is_worker.return_value": False})
-    for listing in (parts.connections, parts.records.find_plans, parts.actors.alive_nodes):
+    for listing in (parts.connections, parts.gcs.find_plans, parts.actors.alive_nodes):
         listing.return_value = [Mock()]
     getattr(parts, step).side_effect = RuntimeError("a fault")
-    of_ray = "actors", "has_started_gcs", "is_worker", "ray", "records", "worker_id"
-    for name in (*STEPS, *of_ray, "archiving", "connections"):
+    of_ray = "actors", "has_started_gcs", "is_worker", "ray", "gcs", "worker_id"
+    for name in (*STEPS, *of_ray, "archive_requests", "connections"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
     driver_exit.leave()
-    assert (parts.stop.called, parts.archiving.release.called, "a fault" in caplog.text) == (True, True, True)
+    assert (parts.stop.called, parts.archive_requests.release.called, "a fault" in caplog.text) == (True, True, True)
 
 
 def test_a_pool_works_while_the_interpreter_exits() -> None:
