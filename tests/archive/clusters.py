@@ -1,6 +1,6 @@
 """A model of clusters around one bucket, whose every step is chosen by the shipped ``archive.ownership``.
 
-A step is split into an observation and an action, and anything may happen between the two. That stands for pauses of any
+A step is an observation and then an action, and anything may happen between the two. That stands for pauses of any
 length. A cluster's own leader may also write during an observation, after the chain was read. An action may
 be cut short at each of its writes, which stands for crashes and for lost answers. The members of a run are reduced to
 what they do to the chain: write a manifest, write the release, be fenced, or die.

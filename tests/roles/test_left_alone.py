@@ -18,7 +18,7 @@ PATIENCE_S = 10.0
 
 
 class Silent(NoDiscovery):
-    """Implements ``roles.boot.Discovery``: finds neither members nor a view."""
+    """Implements ``roles.member_directory.Discovery``: finds neither members nor a view."""
 
     async def view(self) -> View:
         await asyncio.Event().wait()

@@ -47,7 +47,7 @@ def test_a_state_gets_a_warning_before_its_snapshot_would_fill_the_node() -> Non
 
 
 V1 = {"memory/memory.usage_in_bytes": 900, "memory/memory.stat": "active_file 1\ntotal_inactive_file 300"}
-V2 = {"memory_monitor.current": 900, "memory_monitor.stat": "anon 600\nactive_file 100\ninactive_file 200"}
+V2 = {"memory.current": 900, "memory.stat": "anon 600\nactive_file 100\ninactive_file 200"}
 
 
 @pytest.mark.parametrize(
@@ -56,8 +56,8 @@ V2 = {"memory_monitor.current": 900, "memory_monitor.stat": "anon 600\nactive_fi
         ({}, {}, 350 << 10),
         ({}, {"RAY_memory_usage_threshold": "0.5"}, -100 << 10),
         ({}, {"RAY_min_memory_free_bytes": "1024"}, 399 << 10),
-        ({**V2, "memory_monitor.max": "max"}, {}, 350 << 10),
-        ({**V2, "memory_monitor.max": 1000}, {}, 350),
+        ({**V2, "memory.max": "max"}, {}, 350 << 10),
+        ({**V2, "memory.max": 1000}, {}, 350),
         ({**V1, "memory/memory.limit_in_bytes": 1 << 62}, {}, 350 << 10),
         ({**V1, "memory/memory.limit_in_bytes": 1000}, {}, 350),
     ],

@@ -32,8 +32,8 @@ def write(root: Path, files: dict[str, object]) -> None:
     ("raylet", "groups", "executor"),
     [
         (0, {"self/cgroup": "0::/"}, 8),
-        (-997, {"self/cgroup": "0::/", "memory_monitor.max": 4 * GB}, -872),
-        (940, {"self/cgroup": "0::/", "memory_monitor.max": 4 * GB}, 1000),
+        (-997, {"self/cgroup": "0::/", "memory.max": 4 * GB}, -872),
+        (940, {"self/cgroup": "0::/", "memory.max": 4 * GB}, 1000),
         (0, {"self/cgroup": "0::/job/step", "job/memory.max": 2 * GB, "job/step/memory.max": "max"}, 250),
         (0, {"self/cgroup": "4:memory:/job\n1:cpu:/", "memory/job/memory.limit_in_bytes": 2 * GB}, 250),
     ],

@@ -65,7 +65,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 class Begun(Nobody):
-    """Implements ``roles.boot.Discovery``: the first view is decided."""
+    """Implements ``roles.member_directory.Discovery``: the first view is decided."""
 
     async def view(self) -> View:
         return View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
