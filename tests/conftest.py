@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from concoord_ray.classic.private_files import create_token
+from tests.machine.log import Client, Log
 from tests.pickling.releases import Load, loader
 from tests.support.certificates import make_certificates
 from tests.support.seeds import SEED
@@ -112,7 +113,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 @pytest.fixture
 def run_coroutine() -> Callable[..., object]:
     """Runs a test that is a coroutine function."""
-    return asyncio.run
+    return lambda main: asyncio.run(asyncio.wait_for(main, 60))
 
 
 @pytest.fixture(autouse=True)
@@ -122,6 +123,24 @@ def log_level() -> Iterator[None]:
     level = package.level
     yield
     package.setLevel(level)
+
+
+@pytest.fixture
+def log() -> Log:
+    """A state machine whose log the test writes. A module may put another kind of log in its place."""
+    return Log()
+
+
+@pytest.fixture
+def client(log: Log) -> Client:
+    """The first session of ``log``."""
+    return log.open()
+
+
+@pytest.fixture
+def other(log: Log, client: Client) -> Client:
+    """The second session of ``log``."""
+    return log.open()
 
 
 @pytest.fixture

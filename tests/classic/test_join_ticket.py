@@ -9,9 +9,8 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,9 +27,10 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import CloseSession
 from concoord_ray.roles.member_directory import Boot, Directory
+from tests.integration.waiting import until
 from tests.machine.log import Log, result
 from tests.support.certificates import use
-from tests.support.local import PATIENCE_S, LocalEnsemble, local_ensemble
+from tests.support.local import LocalEnsemble, local_ensemble
 
 SECRET = b"the secret of the ensemble......"
 TICKET = Ticket(Boot("here", "e" * 32, SECRET, Config(), Role.CLIENT, 0, "concoord"), Directory(()), "counter.Counter")
@@ -296,13 +296,6 @@ def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
         yield made
 
 
-def wait_until(holds: Callable[[], Any]) -> None:
-    until_s = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.01)
-
-
 def test_a_listed_address_is_removed_with_its_session() -> None:
     log = Log()
     first, second = log.open(), log.open()
@@ -332,7 +325,7 @@ def test_an_address_stays_listed_if_a_later_session_listed_it_too() -> None:
 def test_a_listing_lasts_until_it_is_closed(ensemble: LocalEnsemble) -> None:
     assert find_endpoints(ensemble.client) == []
     listing = Listing(lambda: ensemble.client, "192.0.2.1", 14000, "semaphore.Semaphore")
-    wait_until(lambda: find_endpoints(ensemble.client) == [Served("192.0.2.1", 14000, "semaphore.Semaphore")])
+    until(lambda: find_endpoints(ensemble.client) == [Served("192.0.2.1", 14000, "semaphore.Semaphore")])
     listing.close()
     assert find_endpoints(ensemble.client) == []
 
@@ -342,7 +335,7 @@ def test_a_listing_is_renewed_after_the_session_was_lost(
 ) -> None:
     monkeypatch.setattr("concoord_ray.classic.endpoints._LOOK_AGAIN_S", 0.05)
     listing = Listing(lambda: ensemble.client, "192.0.2.1", 14000)
-    wait_until(lambda: find_endpoints(ensemble.client))
+    until(lambda: find_endpoints(ensemble.client))
     ensemble.expire()
 
     def is_listed() -> bool:
@@ -351,7 +344,7 @@ def test_a_listing_is_renewed_after_the_session_was_lost(
         except SessionExpired:  # The first call in the new session raises it.
             return False
 
-    wait_until(is_listed)
+    until(is_listed)
     listing.close()
 
 

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +49,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Lookup
 from concoord_ray.roles.member_directory import Directory
+from tests.integration.waiting import until
 from tests.support.members import Members, members
 
 PATIENCE_S = 20.0
@@ -77,13 +78,6 @@ def ask(server: NameServer, name: str, kind: str, *, tcp: bool = False, **option
 
 def texts(response: dns.message.Message) -> list[str]:
     return sorted(each.to_text() for rrset in response.answer for each in rrset)
-
-
-def until(holds: Callable[[], Any]) -> None:
-    until_s = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.02)
 
 
 # Answers.

@@ -10,8 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -35,6 +34,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import About, Call, Lookup, ObjectInfo
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.signatures import wait_parameters
+from tests.integration.waiting import until
 from tests.machine.log import creation
 from tests.support.members import Members, members
 
@@ -93,14 +93,6 @@ def serving(cls: type, *args: Any, port: int = 0, **settings: Any) -> Iterator[S
         finally:
             served.endpoint.close()
             proxy._close_all()
-
-
-def until(condition: Callable[[], bool]) -> None:
-    """Wait until a condition holds."""
-    until_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < until_s
-        time.sleep(0.01)
 
 
 def test_a_proxy_of_the_tutorials_semaphore_works() -> None:

@@ -25,7 +25,6 @@ from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.usefixtures("sent")
 
-PATIENCE_S = 10.0
 LONG_S = 1000.0
 CLIENT, OTHER = Member(Role.CLIENT, 0, 1), Member(Role.CLIENT, 0, 2)
 FIVE = Result(PLAIN, encode_plain(5))
@@ -45,48 +44,39 @@ async def collecting(where: GatewayRole, key: str) -> asyncio.Task[Any]:
     return task
 
 
-def test_a_result_reaches_early_late_and_repeated_tasks_until_its_ref_has_resolved() -> None:
-    async def main() -> None:
-        one = gateway(CLIENT)
-        early = await collecting(one, "a")
-        one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
-        assert [await early, await one.collect("b"), await one.collect("a")] == [5, 5, 5]
-        one.receive(CLIENT, [RefUpdate([], ["a", "b"])])
-        assert not one._mailboxes
-
-    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+async def test_a_result_reaches_early_late_and_repeated_tasks_until_its_ref_has_resolved() -> None:
+    one = gateway(CLIENT)
+    early = await collecting(one, "a")
+    one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
+    assert [await early, await one.collect("b"), await one.collect("a")] == [5, 5, 5]
+    one.receive(CLIENT, [RefUpdate([], ["a", "b"])])
+    assert not one._mailboxes
 
 
-def test_tasks_wait_for_a_silent_client_but_not_for_one_that_is_gone() -> None:
-    async def main() -> None:
-        one = gateway(CLIENT, OTHER)
-        expected, unexpected, orphan = [await collecting(one, key) for key in "abc"]
-        one.receive(CLIENT, [RefUpdate(["a"], [])])
-        one.receive(OTHER, [RefUpdate(["c"], [])])
-        one.disconnected(OTHER)
-        one.tick(time.monotonic() + LONG_S)
-        with pytest.raises(OutcomeUnknown):
-            await orphan
-        one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
-        assert [await expected, await unexpected] == [5, 5]
-
-    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+async def test_tasks_wait_for_a_silent_client_but_not_for_one_that_is_gone() -> None:
+    one = gateway(CLIENT, OTHER)
+    expected, unexpected, orphan = [await collecting(one, key) for key in "abc"]
+    one.receive(CLIENT, [RefUpdate(["a"], [])])
+    one.receive(OTHER, [RefUpdate(["c"], [])])
+    one.disconnected(OTHER)
+    one.tick(time.monotonic() + LONG_S)
+    with pytest.raises(OutcomeUnknown):
+        await orphan
+    one.receive(CLIENT, [Post("a", FIVE), Post("b", FIVE)])
+    assert [await expected, await unexpected] == [5, 5]
 
 
-def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        one = gateway(CLIENT)
-        waiting = await collecting(one, "a")
-        one.receive(CLIENT, [Post("b", FIVE)])
-        await one.leave()
-        assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown())]
-        assert await one.collect("b") == 5
-        for early_or_late in (waiting, one.collect("c")):
-            with pytest.raises(OutcomeUnknown):
-                await early_or_late
-
+async def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gateway_module, "CLOSE_TIMEOUT_S", 0.01)
-    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+    one = gateway(CLIENT)
+    waiting = await collecting(one, "a")
+    one.receive(CLIENT, [Post("b", FIVE)])
+    await one.leave()
+    assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown())]
+    assert await one.collect("b") == 5
+    for early_or_late in (waiting, one.collect("c")):
+        with pytest.raises(OutcomeUnknown):
+            await early_or_late
 
 
 @pytest.mark.parametrize(
@@ -135,13 +125,10 @@ def test_a_result_with_handles_is_sent_once_by_ray_and_never_over_the_connection
     by_ray.assert_called_once()
 
 
-def test_a_post_by_ray_lasts_until_its_ref_has_resolved() -> None:
-    async def main() -> None:
-        one = gateway(CLIENT)
-        posting = asyncio.create_task(one.post("a", FIVE, "token"))
-        assert await one.collect("a") == 5
-        assert not posting.done()
-        one.receive(CLIENT, [RefUpdate([], ["a"])])
-        await posting
-
-    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+async def test_a_post_by_ray_lasts_until_its_ref_has_resolved() -> None:
+    one = gateway(CLIENT)
+    posting = asyncio.create_task(one.post("a", FIVE, "token"))
+    assert await one.collect("a") == 5
+    assert not posting.done()
+    one.receive(CLIENT, [RefUpdate([], ["a"])])
+    await posting

@@ -16,6 +16,7 @@ from concoord_ray.paxos.messages import Record
 from concoord_ray.roles import acceptor
 from concoord_ray.roles.acceptor import GroupCommit
 from tests.disk.pieces import START, accepted, accepted_slots, opened, records
+from tests.integration.waiting import until_async
 
 PATIENCE_S = 20
 
@@ -43,180 +44,159 @@ class Disk:
 class Scene:
     """A group commit with its disk, and the releases and failures so far."""
 
+    group: GroupCommit
+
     def __init__(self) -> None:
         self.disk = Disk()
         self.released: list[str] = []
         self.failures: list[BaseException] = []
-        self.group = GroupCommit(self.disk.append, asyncio.get_running_loop(), self.failures.append)
 
     def submit(self, name: str, *given: Record) -> None:
         """Submit records. Their release is recorded as ``name@commits``."""
         self.group.submit(given, lambda: self.released.append(f"{name}@{len(self.disk.commits)}"))
 
     async def until_released(self, count: int) -> None:
-        await until(lambda: len(self.released) >= count)
+        await until_async(lambda: len(self.released) >= count)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait until ``condition`` holds; ``run`` bounds the wait."""
-    while not condition():  # noqa: ASYNC110 (what is waited for knows nothing of events)
-        await asyncio.sleep(0.001)
+@pytest.fixture
+def scene() -> Scene:
+    return Scene()
 
 
-def run(scenario: Callable[[Scene], Awaitable[None]]) -> None:
-    async def main() -> None:
-        scene = Scene()
-        await asyncio.wait_for(scenario(scene), PATIENCE_S)
+@pytest.fixture
+def run_coroutine(scene: Scene) -> Callable[[Awaitable[None]], None]:
+    """Runs a test while the scene's group commit is open."""
+
+    async def main(test: Awaitable[None]) -> None:
+        scene.group = GroupCommit(scene.disk.append, asyncio.get_running_loop(), scene.failures.append)
+        await asyncio.wait_for(test, PATIENCE_S)
         scene.disk.may_end.release(100)
         await asyncio.wait_for(scene.group.close(), PATIENCE_S)
 
-    asyncio.run(main())
+    return lambda test: asyncio.run(main(test))
 
 
-def test_submissions_during_a_commit_share_the_next_one() -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.submit("a", accepted(0))
-        await scene.disk.has_begun()
-        scene.submit("b", accepted(1), accepted(2))
-        scene.submit("c", accepted(3))
-        scene.submit("d", accepted(4))
-        assert scene.released == []
-        scene.disk.may_end.release()
-        await scene.until_released(1)
-        assert scene.released == ["a@1"]
-        scene.disk.may_end.release()
-        await scene.until_released(4)
-        assert scene.released == ["a@1", "b@2", "c@2", "d@2"]
-        assert scene.disk.commits == [[accepted(0)], accepted_slots(range(1, 5))]
-
-    run(scenario)
+async def test_submissions_during_a_commit_share_the_next_one(scene: Scene) -> None:
+    scene.submit("a", accepted(0))
+    await scene.disk.has_begun()
+    scene.submit("b", accepted(1), accepted(2))
+    scene.submit("c", accepted(3))
+    scene.submit("d", accepted(4))
+    assert scene.released == []
+    scene.disk.may_end.release()
+    await scene.until_released(1)
+    assert scene.released == ["a@1"]
+    scene.disk.may_end.release()
+    await scene.until_released(4)
+    assert scene.released == ["a@1", "b@2", "c@2", "d@2"]
+    assert scene.disk.commits == [[accepted(0)], accepted_slots(range(1, 5))]
 
 
-def test_submissions_without_records_are_released_in_order() -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.submit("before")
-        assert scene.released == ["before@0"]
-        scene.submit("a", accepted(0))
-        await scene.disk.has_begun()
-        scene.submit("between")
+async def test_submissions_without_records_are_released_in_order(scene: Scene) -> None:
+    scene.submit("before")
+    assert scene.released == ["before@0"]
+    scene.submit("a", accepted(0))
+    await scene.disk.has_begun()
+    scene.submit("between")
+    scene.submit("b", accepted(1))
+    scene.submit("behind")
+    scene.disk.may_end.release()
+    await scene.until_released(2)
+    scene.disk.may_end.release()
+    await scene.until_released(5)
+    assert scene.released == ["before@0", "a@1", "between@2", "b@2", "behind@2"]
+    assert scene.disk.commits == [[accepted(0)], [accepted(1)]]
+    scene.submit("after")
+    assert scene.released[-1] == "after@2"
+
+
+async def test_submissions_without_records_need_no_commit(scene: Scene) -> None:
+    scene.submit("a", accepted(0))
+    await scene.disk.has_begun()
+    scene.submit("b")
+    scene.disk.may_end.release()
+    await scene.until_released(2)
+    assert scene.disk.commits == [[accepted(0)]]
+
+
+async def test_a_submission_made_by_a_release_is_released_after_it(scene: Scene) -> None:
+    def release() -> None:
+        scene.submit("nested")
+        scene.released.append("outer")
+
+    scene.group.submit([accepted(0)], release)
+    scene.disk.may_end.release()
+    await scene.until_released(2)
+    assert scene.released == ["outer", "nested@1"]
+
+
+async def test_nothing_is_released_after_a_failed_commit(scene: Scene) -> None:
+    scene.submit("a", accepted(0))
+    await scene.disk.has_begun()
+    scene.submit("b", accepted(1))
+    scene.submit("c")
+    error = scene.disk.error = OSError(5, "Input/output error")
+    scene.disk.may_end.release()
+    await until_async(lambda: bool(scene.failures))
+    scene.disk.error = None
+    scene.submit("d", accepted(2))
+    scene.submit("e")
+    await scene.group.close()
+    assert scene.failures == [error]
+    assert scene.released == []
+    assert scene.disk.commits == []
+
+
+async def test_nothing_is_released_after_a_release_that_raises(scene: Scene) -> None:
+    error = RuntimeError("half sent")
+
+    def release() -> None:
+        raise error
+
+    scene.submit("a", accepted(0))
+    await scene.disk.has_begun()
+    scene.group.submit([], release)
+    scene.submit("b", accepted(1))
+    scene.disk.may_end.release()
+    await scene.until_released(1)
+    scene.disk.may_end.release()
+    await until_async(lambda: bool(scene.failures))
+    scene.submit("c")
+    await scene.group.close()
+    assert scene.failures == [error]
+    assert scene.released == ["a@1"]
+
+
+async def test_only_the_first_failure_is_reported(scene: Scene) -> None:
+    error = RuntimeError("half sent")
+
+    def release() -> None:
         scene.submit("b", accepted(1))
-        scene.submit("behind")
-        scene.disk.may_end.release()
-        await scene.until_released(2)
-        scene.disk.may_end.release()
-        await scene.until_released(5)
-        assert scene.released == ["before@0", "a@1", "between@2", "b@2", "behind@2"]
-        assert scene.disk.commits == [[accepted(0)], [accepted(1)]]
-        scene.submit("after")
-        assert scene.released[-1] == "after@2"
+        raise error
 
-    run(scenario)
-
-
-def test_submissions_without_records_need_no_commit() -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.submit("a", accepted(0))
-        await scene.disk.has_begun()
-        scene.submit("b")
-        scene.disk.may_end.release()
-        await scene.until_released(2)
-        assert scene.disk.commits == [[accepted(0)]]
-
-    run(scenario)
+    scene.group.submit([accepted(0)], release)
+    await scene.disk.has_begun()
+    scene.disk.may_end.release()
+    await scene.disk.has_begun()
+    scene.disk.error = OSError(5, "Input/output error")
+    scene.disk.may_end.release()
+    await scene.group.close()
+    assert scene.failures == [error]
 
 
-def test_a_submission_made_by_a_release_is_released_after_it() -> None:
-    async def scenario(scene: Scene) -> None:
-        def release() -> None:
-            scene.submit("nested")
-            scene.released.append("outer")
+async def test_submissions_without_records_are_not_released_after_a_failure(scene: Scene) -> None:
+    def release() -> None:
+        raise RuntimeError("half sent")
 
-        scene.group.submit([accepted(0)], release)
-        scene.disk.may_end.release()
-        await scene.until_released(2)
-        assert scene.released == ["outer", "nested@1"]
-
-    run(scenario)
+    scene.group.submit([accepted(0)], release)
+    scene.disk.may_end.release()
+    await until_async(lambda: bool(scene.failures))
+    scene.submit("late")
+    assert scene.released == []
 
 
-def test_nothing_is_released_after_a_failed_commit() -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.submit("a", accepted(0))
-        await scene.disk.has_begun()
-        scene.submit("b", accepted(1))
-        scene.submit("c")
-        error = scene.disk.error = OSError(5, "Input/output error")
-        scene.disk.may_end.release()
-        await until(lambda: bool(scene.failures))
-        scene.disk.error = None
-        scene.submit("d", accepted(2))
-        scene.submit("e")
-        await scene.group.close()
-        assert scene.failures == [error]
-        assert scene.released == []
-        assert scene.disk.commits == []
-
-    run(scenario)
-
-
-def test_nothing_is_released_after_a_release_that_raises() -> None:
-    async def scenario(scene: Scene) -> None:
-        error = RuntimeError("half sent")
-
-        def release() -> None:
-            raise error
-
-        scene.submit("a", accepted(0))
-        await scene.disk.has_begun()
-        scene.group.submit([], release)
-        scene.submit("b", accepted(1))
-        scene.disk.may_end.release()
-        await scene.until_released(1)
-        scene.disk.may_end.release()
-        await until(lambda: bool(scene.failures))
-        scene.submit("c")
-        await scene.group.close()
-        assert scene.failures == [error]
-        assert scene.released == ["a@1"]
-
-    run(scenario)
-
-
-def test_only_the_first_failure_is_reported() -> None:
-    async def scenario(scene: Scene) -> None:
-        error = RuntimeError("half sent")
-
-        def release() -> None:
-            scene.submit("b", accepted(1))
-            raise error
-
-        scene.group.submit([accepted(0)], release)
-        await scene.disk.has_begun()
-        scene.disk.may_end.release()
-        await scene.disk.has_begun()
-        scene.disk.error = OSError(5, "Input/output error")
-        scene.disk.may_end.release()
-        await scene.group.close()
-        assert scene.failures == [error]
-
-    run(scenario)
-
-
-def test_submissions_without_records_are_not_released_after_a_failure() -> None:
-    async def scenario(scene: Scene) -> None:
-        def release() -> None:
-            raise RuntimeError("half sent")
-
-        scene.group.submit([accepted(0)], release)
-        scene.disk.may_end.release()
-        await until(lambda: bool(scene.failures))
-        scene.submit("late")
-        assert scene.released == []
-
-    run(scenario)
-
-
-def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acceptor, "_INLINE_AFTER_COMMITS", 2)
     monkeypatch.setattr(acceptor, "_QUICK_COMMIT_S", 0.2)
     threads: list[int] = []
@@ -231,68 +211,55 @@ def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch: pyte
         elif given == [accepted(9)]:
             raise error
 
-    async def main() -> None:
-        group = GroupCommit(append, asyncio.get_running_loop(), failures.append)
-        for slot in range(10):
-            group.submit([accepted(slot)], lambda slot=slot: released.append(slot))  # type: ignore[misc]
-            group.submit([], lambda slot=slot: released.append(-slot))  # type: ignore[misc]
-            await until(lambda slot=slot: -slot in released[1:] or bool(failures))  # type: ignore[misc]
-        await asyncio.wait_for(group.close(), PATIENCE_S)
-
-    asyncio.run(main())
+    group = GroupCommit(append, asyncio.get_running_loop(), failures.append)
+    for slot in range(10):
+        group.submit([accepted(slot)], lambda slot=slot: released.append(slot))  # type: ignore[misc]
+        group.submit([], lambda slot=slot: released.append(-slot))  # type: ignore[misc]
+        await until_async(lambda slot=slot: -slot in released[1:] or bool(failures))  # type: ignore[misc]
+    await asyncio.wait_for(group.close(), PATIENCE_S)
     here = threading.get_ident()
     assert [thread == here for thread in threads] == [False] * 2 + [True] * 3 + [False] * 2 + [True] * 3
     assert released == [number for slot in range(9) for number in (slot, -slot)]
     assert failures == [error]
 
 
-def test_submissions_without_records_do_not_make_a_disk_look_quick() -> None:
-    async def scenario(scene: Scene) -> None:
-        scene.submit("a", accepted(0))
-        await scene.disk.has_begun()
-        scene.submit("b")
-        await asyncio.sleep(5 * acceptor._QUICK_COMMIT_S)
-        scene.disk.may_end.release()
-        await scene.until_released(2)
-        assert scene.group._quick_commits == 0
-
-    run(scenario)
+async def test_submissions_without_records_do_not_make_a_disk_look_quick(scene: Scene) -> None:
+    scene.submit("a", accepted(0))
+    await scene.disk.has_begun()
+    scene.submit("b")
+    await asyncio.sleep(5 * acceptor._QUICK_COMMIT_S)
+    scene.disk.may_end.release()
+    await scene.until_released(2)
+    assert scene.group._quick_commits == 0
 
 
-def test_close_waits_for_all_submissions() -> None:
-    async def scenario(scene: Scene) -> None:
-        for slot in range(5):
-            scene.submit(f"{slot}", accepted(slot))
-        scene.disk.may_end.release(5)
-        await asyncio.gather(scene.group.close(), scene.group.close())
-        assert [name.partition("@")[0] for name in scene.released] == ["0", "1", "2", "3", "4"]
-        assert [record for commit in scene.disk.commits for record in commit] == accepted_slots(range(5))
-        with pytest.raises(RuntimeError, match="after close"):
-            scene.submit("late", accepted(9))
-
-    run(scenario)
+async def test_close_waits_for_all_submissions(scene: Scene) -> None:
+    for slot in range(5):
+        scene.submit(f"{slot}", accepted(slot))
+    scene.disk.may_end.release(5)
+    await asyncio.gather(scene.group.close(), scene.group.close())
+    assert [name.partition("@")[0] for name in scene.released] == ["0", "1", "2", "3", "4"]
+    assert [record for commit in scene.disk.commits for record in commit] == accepted_slots(range(5))
+    with pytest.raises(RuntimeError, match="after close"):
+        scene.submit("late", accepted(9))
 
 
-def test_released_records_are_in_durable_storage(tmp_path: Path) -> None:
+async def test_released_records_are_in_durable_storage(tmp_path: Path) -> None:
     released: list[int] = []
     failures: list[BaseException] = []
-
-    async def main() -> None:
-        with opened(tmp_path / "data") as storage:
-            group = GroupCommit(storage.append, asyncio.get_running_loop(), failures.append)
-            group.submit(START, lambda: None)
-            for slot in range(500):
-                group.submit([accepted(slot)], lambda slot=slot: released.append(slot))  # type: ignore[misc]
-                if slot % 7 == 0:
-                    await asyncio.sleep(0)
-            await asyncio.wait_for(group.close(), PATIENCE_S)
-            assert storage._account.commit < 400  # Grouped.
-            storage._database.close()
-            broken = GroupCommit(storage.append, asyncio.get_running_loop(), failures.append)
-            broken.submit([accepted(1000)], lambda: released.append(1000))
-            await asyncio.wait_for(broken.close(), PATIENCE_S)
-
-    asyncio.run(main())
+    with opened(tmp_path / "data") as storage:
+        group = GroupCommit(storage.append, asyncio.get_running_loop(), failures.append)
+        group.submit(START, lambda: None)
+        for slot in range(500):
+            group.submit([accepted(slot)], lambda slot=slot: released.append(slot))  # type: ignore[misc]
+            if slot % 7 == 0:
+                await asyncio.sleep(0)
+        await asyncio.wait_for(group.close(), PATIENCE_S)
+        assert storage._account.commit < 400  # Grouped.
+        storage._database.close()
+        broken = GroupCommit(storage.append, asyncio.get_running_loop(), failures.append)
+        broken.submit([accepted(1000)], lambda: released.append(1000))
+        await asyncio.wait_for(broken.close(), PATIENCE_S)
     assert released == list(range(500))
     assert [type(failure) for failure in failures] == [StorageFailed]
     assert records(tmp_path / "data")[1:-1] == accepted_slots(range(500))

@@ -179,22 +179,18 @@ def test_a_waiting_call_whose_ref_a_task_holds_is_granted() -> None:
     assert lock.locked()
 
 
-def test_an_await_cancelled_after_its_grant_releases_the_permit() -> None:
+async def test_an_await_cancelled_after_its_grant_releases_the_permit() -> None:
     """The event loop is busy while the grant arrives and the call is cancelled."""
-
-    async def main() -> None:
-        semaphore = concoord.Semaphore.remote(1)
-        for _ in range(3):
-            waiting = asyncio.create_task(semaphore.acquire.aio())
-            await asyncio.sleep(0)
-            until(lambda: "count=0" in semaphore.describe())
-            waiting.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await waiting
-            await asyncio.sleep(1.0)  # Time for the acknowledgement.
-            assert "count=1" in semaphore.describe()
-
-    asyncio.run(main())
+    semaphore = concoord.Semaphore.remote(1)
+    for _ in range(3):
+        waiting = asyncio.create_task(semaphore.acquire.aio())
+        await asyncio.sleep(0)
+        until(lambda: "count=0" in semaphore.describe())
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+        await asyncio.sleep(1.0)  # Time for the acknowledgement.
+        assert "count=1" in semaphore.describe()
 
 
 @every_path

@@ -95,24 +95,21 @@ def test_wait_for_runs_its_predicate_in_the_caller() -> None:
         done.result(WAIT_S)
 
 
-def test_wait_for_works_in_coroutines() -> None:
-    async def main() -> None:
-        condition, items = concoord.Condition.remote(), []
+async def test_wait_for_works_in_coroutines() -> None:
+    condition, items = concoord.Condition.remote(), []
 
-        async def produce() -> None:
-            while not (await condition.inspect.aio()).waiting:  # noqa: ASYNC110 (no event tells)
-                await asyncio.sleep(0.01)
-            async with condition:
-                items.append("a")
-                await condition.notify_all.aio()
-
-        producing = asyncio.create_task(produce())
+    async def produce() -> None:
+        while not (await condition.inspect.aio()).waiting:  # noqa: ASYNC110 (no event tells)
+            await asyncio.sleep(0.01)
         async with condition:
-            assert await asyncio.wait_for(condition.wait_for.aio(lambda: items), WAIT_S) == ["a"]
-            assert await asyncio.wait_for(condition.wait.aio(timeout=0.01), WAIT_S) is False
-        await producing
+            items.append("a")
+            await condition.notify_all.aio()
 
-    asyncio.run(main())
+    producing = asyncio.create_task(produce())
+    async with condition:
+        assert await asyncio.wait_for(condition.wait_for.aio(lambda: items), WAIT_S) == ["a"]
+        assert await asyncio.wait_for(condition.wait.aio(timeout=0.01), WAIT_S) is False
+    await producing
 
 
 def test_lost_returns_false_after_a_release_and_true_after_a_forced_one(begin: Begin) -> None:

@@ -26,7 +26,7 @@ from concoord_ray.protocol.commands import FaultKind, Outcome
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import when
-from tests.machine.log import Log, calling, creation, error, no_handles
+from tests.machine.log import Client, Log, calling, creation, error, no_handles
 
 
 def refuse(*_: Any, **__: Any) -> NoReturn:
@@ -298,8 +298,7 @@ def test_impossible_allocations_raise_an_error(what: Callable[[], Any]) -> None:
 
 
 @pytest.mark.parametrize("make", [Opaque, NoBody, EveryAttribute, odd])
-def test_checkpoints_are_taken_of_state_that_cannot_be_inspected(make: Callable[[], Any]) -> None:
-    log = Log()
+def test_checkpoints_are_taken_of_state_that_cannot_be_inspected(make: Callable[[], Any], log: Log) -> None:
     log.machines = [StateMachine("here", Config(digest_interval_slots=1)) for _ in log.machines]
     client = log.open()
     keeper = client.create(Keeper)
@@ -382,9 +381,7 @@ class Exiting:
         self.is_closing = True
 
 
-def test_callers_get_an_error_if_a_guard_exits() -> None:
-    log = Log()
-    client = log.open()
+def test_callers_get_an_error_if_a_guard_exits(client: Client) -> None:
     exiting = client.create(Exiting)
     seq = client.park(exiting, "take")
     (told,) = [reply for reply in client.send(calling(exiting, "close")) if reply.seq == seq]
@@ -392,8 +389,7 @@ def test_callers_get_an_error_if_a_guard_exits() -> None:
     assert "SystemExit" in str(error(told))
 
 
-def test_the_fault_of_a_constructor_has_its_kind_however_long_the_name_of_its_class() -> None:
+def test_the_fault_of_a_constructor_has_its_kind_however_long_the_name_of_its_class(client: Client) -> None:
     """The marker cuts long names short, and so the ``.__init__`` at their end."""
-    client = Log().open()
     client.ask(creation(type("Long" * 50, (), {})))
     assert MARKER.position().fault("crashed").kind is FaultKind.CONSTRUCTOR

@@ -12,7 +12,7 @@ from concoord_ray.protocol.commands import Acknowledge, Cancel, CancelResult, Cl
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import readonly, when
 from concoord_ray.threadingobject import DLock
-from tests.machine.log import Log, calling, refused, result
+from tests.machine.log import Client, Log, calling, refused, result
 from tests.machine.samples import Blocker
 
 
@@ -24,8 +24,7 @@ class Gate:
         raise AssertionError("it is shut")
 
 
-def test_a_parked_call_that_is_cancelled_leaves_the_queue() -> None:
-    log = Log()
+def test_a_parked_call_that_is_cancelled_leaves_the_queue(log: Log) -> None:
     holder, cancelled, next_one = log.open(), log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -38,9 +37,7 @@ def test_a_parked_call_that_is_cancelled_leaves_the_queue() -> None:
     assert woken.session == next_one.session
 
 
-def test_a_call_that_arrives_after_its_cancel_is_refused() -> None:
-    log = Log()
-    client = log.open()
+def test_a_call_that_arrives_after_its_cancel_is_refused(log: Log, client: Client) -> None:
     counter = client.create(Counter)
     late = client.entry(calling(counter, "increment"))
     assert result(client.ask(Cancel(late.seq))) == CancelResult.WITHDRAWN
@@ -49,9 +46,7 @@ def test_a_call_that_arrives_after_its_cancel_is_refused() -> None:
     assert result(client.read(counter, "getvalue")) == 0
 
 
-def test_cancelling_an_unacknowledged_acquire_releases_the_lock() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_cancelling_an_unacknowledged_acquire_releases_the_lock(log: Log, client: Client, other: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
     granted = client.seq
@@ -67,8 +62,7 @@ def test_cancelling_an_unacknowledged_acquire_releases_the_lock() -> None:
     assert refused(again) == "CallCancelled"
 
 
-def test_cancelling_an_acquire_that_was_woken_releases_the_lock() -> None:
-    log = Log()
+def test_cancelling_an_acquire_that_was_woken_releases_the_lock(log: Log) -> None:
     holder, woken, other = log.open(), log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -107,8 +101,7 @@ def grants_kept(log: Log) -> int:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_cancel_releases_all_locks_that_a_call_has_taken(waits: bool) -> None:
-    log = Log()
+def test_cancel_releases_all_locks_that_a_call_has_taken(waits: bool, log: Log) -> None:
     other, client = log.open(), log.open()
     pair = client.create(Pair)
     if waits:
@@ -156,9 +149,7 @@ UNDONE: dict[str, tuple[type, tuple[Any, ...], str, tuple[Any, ...], str]] = {
 
 
 @pytest.mark.parametrize("name", UNDONE)
-def test_cancel_undoes_acquires_and_puts(name: str) -> None:
-    log = Log()
-    client = log.open()
+def test_cancel_undoes_acquires_and_puts(name: str, client: Client) -> None:
     cls, args, method, arguments, state = UNDONE[name]
     thing = client.create(cls, *args)
     before = result(client.read(thing, state))
@@ -178,9 +169,7 @@ STAYING: dict[str, tuple[type, tuple[Any, ...], str, str]] = {
 
 
 @pytest.mark.parametrize("name", STAYING)
-def test_cancel_does_not_undo_signals_to_others(name: str) -> None:
-    log = Log()
-    client = log.open()
+def test_cancel_does_not_undo_signals_to_others(name: str, client: Client) -> None:
     cls, args, method, state = STAYING[name]
     thing = client.create(cls, *args)
     client.call(thing, method)
@@ -189,8 +178,7 @@ def test_cancel_does_not_undo_signals_to_others(name: str) -> None:
     assert result(client.read(thing, state)) == after
 
 
-def test_the_notification_of_a_cancelled_waiter_goes_to_the_next() -> None:
-    log = Log()
+def test_the_notification_of_a_cancelled_waiter_goes_to_the_next(log: Log) -> None:
     client, other, notifier = log.open(), log.open(), log.open()
     condition = client.create(objects.Condition)
     waiting = []
@@ -204,9 +192,7 @@ def test_the_notification_of_a_cancelled_waiter_goes_to_the_next() -> None:
     assert [(reply.seq, result(reply)) for reply in woken] == [(waiting[1], True)]
 
 
-def test_a_repeated_cancel_releases_the_permit_only_once() -> None:
-    log = Log()
-    client = log.open()
+def test_a_repeated_cancel_releases_the_permit_only_once(log: Log, client: Client) -> None:
     semaphore = client.create(Semaphore, 1)
     client.call(semaphore, "acquire")
     granted = client.seq
@@ -217,9 +203,7 @@ def test_a_repeated_cancel_releases_the_permit_only_once() -> None:
     assert result(client.read(semaphore, "describe")) == "<DSemaphore count=1>"
 
 
-def test_cancel_does_not_release_a_lock_that_another_session_now_holds() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_cancel_does_not_release_a_lock_that_another_session_now_holds(client: Client, other: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
     granted = client.seq
@@ -229,9 +213,7 @@ def test_cancel_does_not_release_a_lock_that_another_session_now_holds() -> None
     assert result(client.read(lock, "locked")) is True
 
 
-def test_cancel_keeps_an_acknowledged_grant() -> None:
-    log = Log()
-    client = log.open()
+def test_cancel_keeps_an_acknowledged_grant(client: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
     granted = client.seq
@@ -240,9 +222,8 @@ def test_cancel_keeps_an_acknowledged_grant() -> None:
     assert result(client.read(lock, "locked")) is True
 
 
-def test_a_timeout_after_the_grant_has_no_effect() -> None:
+def test_a_timeout_after_the_grant_has_no_effect(log: Log) -> None:
     """The caller still waits, and its reply is on the way."""
-    log = Log()
     holder, client = log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -254,8 +235,7 @@ def test_a_timeout_after_the_grant_has_no_effect() -> None:
     assert result(again) is True
 
 
-def test_a_timeout_before_the_grant_withdraws_the_call() -> None:
-    log = Log()
+def test_a_timeout_before_the_grant_withdraws_the_call(log: Log) -> None:
     holder, client = log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -266,9 +246,7 @@ def test_a_timeout_before_the_grant_withdraws_the_call() -> None:
     assert holder.call(lock, "release") is None
 
 
-def test_cancel_does_not_undo_ordinary_methods() -> None:
-    log = Log()
-    client = log.open()
+def test_cancel_does_not_undo_ordinary_methods(client: Client) -> None:
     counter = client.create(Counter)
     client.call(counter, "increment")
     done = client.seq
@@ -276,9 +254,7 @@ def test_cancel_does_not_undo_ordinary_methods() -> None:
     assert result(client.read(counter, "getvalue")) == 1
 
 
-def test_cancelling_a_failed_acquire_releases_nothing() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_cancelling_a_failed_acquire_releases_nothing(client: Client, other: Client) -> None:
     lock = client.create(Lock)
     other.call(lock, "acquire")
     assert client.call(lock, "acquire", blocking=False) is False
@@ -286,8 +262,7 @@ def test_cancelling_a_failed_acquire_releases_nothing() -> None:
     assert result(client.read(lock, "locked")) is True
 
 
-def test_a_session_cancels_only_its_own_calls() -> None:
-    log = Log()
+def test_a_session_cancels_only_its_own_calls(log: Log) -> None:
     holder, waiting, other = log.open(), log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -298,9 +273,7 @@ def test_a_session_cancels_only_its_own_calls() -> None:
     assert (woken.session, woken.seq) == (waiting.session, parked)
 
 
-def test_a_cancelled_acquire_takes_no_permit() -> None:
-    log = Log()
-    client = log.open()
+def test_a_cancelled_acquire_takes_no_permit(client: Client) -> None:
     blocker = client.create(Blocker)
     parked = client.park(blocker, "take_permit")
     client.send(Cancel(parked))
@@ -313,9 +286,7 @@ def text(reply: Reply) -> str:
     return decode_refusal(reply.payload).message
 
 
-def test_timeouts_of_calls_that_did_not_run_say_that_a_retry_is_safe() -> None:
-    log = Log()
-    client = log.open()
+def test_timeouts_of_calls_that_did_not_run_say_that_a_retry_is_safe(log: Log, client: Client) -> None:
     late = client.entry(calling(client.create(Counter), "increment"))
     client.send(Cancel(late.seq, timed_out=True))
     (unsent,) = log.decide(late)
@@ -325,10 +296,8 @@ def test_timeouts_of_calls_that_did_not_run_say_that_a_retry_is_safe() -> None:
         assert "had no effect: a retry is safe" in text(reply)
 
 
-def test_the_timeout_of_a_condition_wait_says_that_the_lock_was_released() -> None:
+def test_the_timeout_of_a_condition_wait_says_that_the_lock_was_released(client: Client, other: Client) -> None:
     """Another session may hold the lock by then, and a retry raises."""
-    log = Log()
-    client, other = log.open(), log.open()
     condition = client.create(Condition)
     client.call(condition, "acquire")
     told, _ = client.send(Cancel(client.park(condition, "wait"), timed_out=True))

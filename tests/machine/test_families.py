@@ -92,11 +92,6 @@ def log() -> JudgedLog:
     return JudgedLog()
 
 
-@pytest.fixture
-def client(log: JudgedLog) -> Client:
-    return log.open()
-
-
 _WAITS: list[dict[str, Any]] = [{}, {"blocking": False}, {"timeout": 1}]
 _TAKING = [("acquire", more) for more in (*_WAITS, {"ttl": 1})]
 _LOCK = [*_TAKING, ("acquire", {"linger": 1}), *[("release", {})] * 4, ("lost", {}), ("force_release", {})]

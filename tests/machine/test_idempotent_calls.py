@@ -91,8 +91,7 @@ def test_later_calls_get_the_first_result_or_exception_after_its_session_has_end
     assert second.call(till, "ring") == 3
 
 
-def test_two_first_calls_in_one_slot_are_executed_once() -> None:
-    log = Log()
+def test_two_first_calls_in_one_slot_are_executed_once(log: Log) -> None:
     one, two = log.open(), log.open()
     call = keyed("a", one.create(Till), "ring")
     assert list(map(result, log.decide(one.entry(call), two.entry(call)))) == [1, 1]
@@ -169,8 +168,7 @@ def test_keys_can_be_kept_for_any_time() -> None:
 
 
 @pytest.mark.parametrize(("cls", "method"), [(Lock, "acquire"), (Queue, "get_nowait"), (Queue, "join")])
-def test_a_method_that_waits_or_takes_refuses_a_key(cls: type, method: str) -> None:
-    client = Log().open()
+def test_a_method_that_waits_or_takes_refuses_a_key(cls: type, method: str, client: Client) -> None:
     assert refused(client.ask(keyed("a", client.create(cls), method))) == "IdempotencyError"
 
 
@@ -218,16 +216,14 @@ def test_a_repeated_release_is_refused_while_its_caller_holds_a_grant(cls: type,
     assert result(second.ask(release)) is None
 
 
-def test_an_ack_can_be_repeated_while_its_caller_has_other_deliveries() -> None:
-    client = Log().open()
+def test_an_ack_can_be_repeated_while_its_caller_has_other_deliveries(client: Client) -> None:
     jobs = client.create(WorkQueue)
     client.call(jobs, "put_many", [1, 2])
     ack = keyed("a", jobs, "ack", client.call(jobs, "receive_many", 2)[0].receipt)
     assert [result(client.ask(ack)) for _ in range(2)] == [True, True]
 
 
-def test_cancelling_an_executed_call_undoes_nothing() -> None:
-    client = Log().open()
+def test_cancelling_an_executed_call_undoes_nothing(client: Client) -> None:
     jobs = client.create(Queue)
     client.ask(keyed("a", jobs, "put_nowait", "job"))
     client.ask(Cancel(client.seq))
@@ -279,8 +275,7 @@ def test_of_the_puts_that_wait_with_one_key_the_first_counts_and_answers_for_all
     assert (consumer.call(jobs, "qsize"), log.machines[0].state.n_parked) == (2, 0)
 
 
-def test_a_put_that_times_out_makes_way_for_a_smaller_one_with_its_key() -> None:
-    client = Log().open()
+def test_a_put_that_times_out_makes_way_for_a_smaller_one_with_its_key(client: Client) -> None:
     jobs = client.create(Queue, 2)
     client.call(jobs, "put", "first")
     client.send(keyed("a", jobs, "put_many", "ab", timeout=1))
@@ -289,8 +284,7 @@ def test_a_put_that_times_out_makes_way_for_a_smaller_one_with_its_key() -> None
     assert (result(smaller), type(error(larger))) == (None, queue.Full)
 
 
-def test_many_pairs_of_waiting_puts_are_served_in_one_step() -> None:
-    client = Log().open()
+def test_many_pairs_of_waiting_puts_are_served_in_one_step(client: Client) -> None:
     jobs = client.create(WorkQueue, maxsize=1)
     client.call(jobs, "put", "first")
     client.log.decide(*(client.entry(keyed(str(n // 2), jobs, "put", n // 2)) for n in range(1000)))
@@ -315,9 +309,7 @@ def test_keys_outlive_an_upgrade_and_a_missing_method_uses_up_none() -> None:
     assert [result(client.ask(keyed(key, till, name))) for key, name in (("a", "ring"), ("b", "added"))] == [1, "added"]
 
 
-def test_a_quarantined_object_answers_known_keys_and_uses_up_no_new_one() -> None:
-    log = Log()
-    client = log.open()
+def test_a_quarantined_object_answers_known_keys_and_uses_up_no_new_one(log: Log, client: Client) -> None:
     till = client.create(Till)
     client.ask(keyed("a", till, "ring"))
     for machine in log.machines:
@@ -329,9 +321,7 @@ def test_a_quarantined_object_answers_known_keys_and_uses_up_no_new_one() -> Non
     assert result(client.ask(keyed("b", till, "ring"))) == 2
 
 
-def test_a_call_that_a_quarantine_has_kept_brings_its_key_when_it_is_replayed() -> None:
-    log = Log()
-    client = log.open()
+def test_a_call_that_a_quarantine_has_kept_brings_its_key_when_it_is_replayed(log: Log, client: Client) -> None:
     counter, machine = client.create(Counter), log.machines[0]
     call, slot = keyed("a", counter, "increment"), machine.next_slot
     fault = FaultRecord((counter,), "increment", "crashed", slot, 0, answered_below=slot + 1, keeps_calls=True)
@@ -342,9 +332,7 @@ def test_a_call_that_a_quarantine_has_kept_brings_its_key_when_it_is_replayed() 
     assert list(map(result, machine.take_applied().replies[-2:])) == [1, 2]
 
 
-def test_replicas_do_not_compare_the_result_of_a_readonly_method() -> None:
-    log = Log()
-    client = log.open()
+def test_replicas_do_not_compare_the_result_of_a_readonly_method(log: Log, client: Client) -> None:
     call = keyed("a", client.create(Till), "clock")
     batch = Batch(log.time_ns, log.time_ns, (client.entry(call), client.entry(call)), rules_version=RULES_VERSION)
     for machine in log.machines:
@@ -354,9 +342,7 @@ def test_replicas_do_not_compare_the_result_of_a_readonly_method() -> None:
     assert log.machines[0].state.unchecked == {}
 
 
-def test_a_handle_in_a_result_belongs_to_the_ensemble_that_the_state_has_moved_to() -> None:
-    log = Log()
-    client = log.open()
+def test_a_handle_in_a_result_belongs_to_the_ensemble_that_the_state_has_moved_to(log: Log, client: Client) -> None:
     till = client.create(Till)
     client.ask(keyed("a", till, "itself"))
     moved = StateMachine("anew")

@@ -77,11 +77,6 @@ def log() -> JudgedLog:
     return JudgedLog()
 
 
-@pytest.fixture
-def client(log: JudgedLog) -> Client:
-    return log.open()
-
-
 class Worker:
     def __init__(self, lock: Any = None) -> None:
         self.lock, self.total = lock, 0

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from concoord_ray.config import Config
 from concoord_ray.protocol.commands import Resize
-from tests.machine.log import Log, refused, result
+from tests.machine.log import Client, refused, result
 
 
-def test_resize_keeps_the_numbers_that_are_not_given() -> None:
-    client = Log().open()
+def test_resize_keeps_the_numbers_that_are_not_given(client: Client) -> None:
     start = Config()
     slot, *size = result(*client.send(Resize(None, 5)))
     assert size == [start.acceptors, 5]
@@ -18,8 +17,7 @@ def test_resize_keeps_the_numbers_that_are_not_given() -> None:
     assert result(*client.send(Resize(None, None)))[1:] == (1, 5)
 
 
-def test_invalid_sizes_are_refused_and_change_nothing() -> None:
-    client = Log().open()
+def test_invalid_sizes_are_refused_and_change_nothing(client: Client) -> None:
     for command in (Resize(0, None), Resize(3, -1)):
         assert refused(*client.send(command)) == "ConfigurationError"
     assert result(*client.send(Resize(None, 2)))[1:] == (Config().acceptors, 2)

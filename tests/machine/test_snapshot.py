@@ -19,17 +19,21 @@ from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Entry,
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.context import CallContext
-from tests.machine.log import SECOND_NS, Handle, calling, creation, error, refused, result
+from tests.machine.log import SECOND_NS, Client, Handle, calling, creation, error, refused, result
 from tests.machine.restored import RestoredLog, comparable
 from tests.machine.samples import Register
 from tests.pickling import shop
 
+
+@pytest.fixture
+def log() -> RestoredLog:
+    return RestoredLog()
+
+
 # Classes.
 
 
-def test_restored_values_have_the_classes_that_methods_use() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_restored_values_have_the_classes_that_methods_use(log: RestoredLog, client: Client) -> None:
     one = client.create(shop.Shop)
     other = client.create(shop.Shop, Handle(one))
     client.call(other, "stock", "a")
@@ -46,9 +50,7 @@ def test_restored_values_have_the_classes_that_methods_use() -> None:
         assert again.wanted == 7
 
 
-def test_later_arguments_have_the_restored_classes() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_later_arguments_have_the_restored_classes(log: RestoredLog, client: Client) -> None:
     register, one = client.create(Register), client.create(shop.Shop)
     client.call(one, "stock", "a", shop.Colour.GREEN)
     client.call(register, "append", shop.Box("in no shop"))
@@ -59,9 +61,7 @@ def test_later_arguments_have_the_restored_classes() -> None:
     assert type(result(client.ask(calling(register, "get")))[0]) is shop.Box
 
 
-def test_executors_of_one_process_share_no_classes() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_executors_of_one_process_share_no_classes(log: RestoredLog, client: Client) -> None:
     shops = [client.create(shop.Shop) for _ in range(3)]
     client.call(shops[0], "stock", "a")
     log.restore()
@@ -85,8 +85,7 @@ class Witness:
         self.blamed = [*state, MARKER.position().object_id]
 
 
-def test_a_crash_while_an_object_is_saved_or_loaded_would_be_blamed_on_that_object() -> None:
-    log = RestoredLog()
+def test_a_crash_while_an_object_is_saved_or_loaded_would_be_blamed_on_that_object(log: RestoredLog) -> None:
     client = log.open()
     ids = [client.create(Witness) for _ in range(3)]
     log.machines[0].snapshot()
@@ -127,8 +126,7 @@ def run_in_new_process(
     return data, [Reply(*reply) for reply in replies]
 
 
-def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_path: Path) -> None:
-    log = RestoredLog()
+def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_path: Path, log: RestoredLog) -> None:
     first, second = log.open(), log.open()
     one = first.create(shop.Shop, name="one")
     other = second.create(shop.Shop, Handle(one))
@@ -164,8 +162,7 @@ def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_pat
 # Calls and sessions.
 
 
-def test_commands_do_not_execute_again_after_a_restore() -> None:
-    log = RestoredLog()
+def test_commands_do_not_execute_again_after_a_restore(log: RestoredLog) -> None:
     client, gone = log.open(), log.open()
     register = client.create(Register)
     append = calling(register, "append", "once")
@@ -187,9 +184,7 @@ def test_commands_do_not_execute_again_after_a_restore() -> None:
     assert len(client.call(register, "get")) == 3
 
 
-def test_ids_and_tokens_continue_after_a_restore() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_ids_and_tokens_continue_after_a_restore(log: RestoredLog, client: Client) -> None:
     register, lock = client.create(Register), client.create(Lock, name="lock")
     token = client.call(lock, "acquire_fenced")
     log.restore()
@@ -203,8 +198,7 @@ def test_ids_and_tokens_continue_after_a_restore() -> None:
     assert len({client.call(register, "draw") for _ in range(3)}) == 3
 
 
-def test_deadlines_survive_a_restore() -> None:
-    log = RestoredLog()
+def test_deadlines_survive_a_restore(log: RestoredLog) -> None:
     holder, one, other, late = log.open(), log.open(), log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -225,9 +219,7 @@ def test_deadlines_survive_a_restore() -> None:
     ]
 
 
-def test_an_ended_task_holds_no_lock_after_a_restore() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_an_ended_task_holds_no_lock_after_a_restore(log: RestoredLog, client: Client) -> None:
     lock = client.create(Lock)
     client.send(EndTask("task"))
     log.restore()
@@ -235,8 +227,7 @@ def test_an_ended_task_holds_no_lock_after_a_restore() -> None:
     assert result(client.read(lock, "locked")) is False
 
 
-def test_cancel_releases_locks_after_a_restore() -> None:
-    log = RestoredLog()
+def test_cancel_releases_locks_after_a_restore(log: RestoredLog) -> None:
     holder, waiter = log.open(), log.open()
     lock = holder.create(Lock)
     conditions = [holder.create(Condition, Handle(lock)) for _ in range(2)]
@@ -250,8 +241,7 @@ def test_cancel_releases_locks_after_a_restore() -> None:
     assert result(holder.read(lock, "locked")) is False
 
 
-def test_a_restore_reports_opened_and_ended_sessions() -> None:
-    log = RestoredLog()
+def test_a_restore_reports_opened_and_ended_sessions(log: RestoredLog) -> None:
     one, other = log.open(ttl_s=3), log.open(ttl_s=4)
     machine = StateMachine("here")
     machine.restore(log.machines[0].snapshot())
@@ -265,9 +255,7 @@ def test_a_restore_reports_opened_and_ended_sessions() -> None:
     assert applied.next_slot == log.machines[0].next_slot
 
 
-def test_a_late_retry_of_an_ended_session_is_told_the_same_after_a_restore() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_a_late_retry_of_an_ended_session_is_told_the_same_after_a_restore(log: RestoredLog, client: Client) -> None:
     append = calling(client.create(Register), "append", 1)
     client.ask(append)
     executed = client.seq
@@ -278,8 +266,7 @@ def test_a_late_retry_of_an_ended_session_is_told_the_same_after_a_restore() -> 
 
 
 @pytest.mark.slow
-def test_waiting_calls_keep_their_order_after_a_restore() -> None:
-    log = RestoredLog()
+def test_waiting_calls_keep_their_order_after_a_restore(log: RestoredLog) -> None:
     holder, other = log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -348,9 +335,7 @@ class Chain:
 
 
 @pytest.mark.slow
-def test_long_linked_lists_are_restored_without_deep_recursion() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_long_linked_lists_are_restored_without_deep_recursion(log: RestoredLog, client: Client) -> None:
     chain = client.create(Chain, 20_000)
     parked = client.create(Semaphore, 0)
     client.park(parked, "acquire")
@@ -387,9 +372,7 @@ class Map:
         return [self.start.roads[city], next(iter(self.start.roads)).roads[City("a")]]
 
 
-def test_keys_in_each_others_dicts_are_hashed_once_they_are_restored() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_keys_in_each_others_dicts_are_hashed_once_they_are_restored(log: RestoredLog, client: Client) -> None:
     one = client.create(Map)
     client.call(one, "build")
     log.restore()
@@ -399,8 +382,7 @@ def test_keys_in_each_others_dicts_are_hashed_once_they_are_restored() -> None:
 # The format.
 
 
-def test_the_header_has_ensemble_slot_view_and_python_version() -> None:
-    log = RestoredLog()
+def test_the_header_has_ensemble_slot_view_and_python_version(log: RestoredLog) -> None:
     log.open()
     header = snapshots.header(log.machines[0].snapshot(b"the view"))
     assert (header.ensemble, header.next_slot, header.extra) == ("here", 1, b"the view")
@@ -421,9 +403,7 @@ def _spoiled(data: bytes) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("how", _spoiled(bytes(100)))
-def test_a_failed_restore_changes_nothing(how: str) -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_a_failed_restore_changes_nothing(how: str, log: RestoredLog, client: Client) -> None:
     register = client.create(Register, 1)
     data = _spoiled(bytes(log.machines[0].snapshot()))[how]
     with pytest.raises(SnapshotUnusable):

@@ -17,16 +17,10 @@ import pytest
 from concoord_ray import logs
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import LogPosition, LogReceiver, NetworkHandler, ProcessLog
+from tests.integration.waiting import until
 from tests.support.certificates import use
 
 PATIENCE_S = 20.0
-
-
-def wait_until(holds: Callable[[], Any]) -> None:
-    until_s = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.005)
 
 
 class Received:
@@ -43,7 +37,7 @@ class Received:
 
     def wait_for(self, *texts: str) -> None:
         """Wait until these texts have arrived in this order, perhaps with others in between."""
-        wait_until(lambda: [text for text in self.texts if text in texts] == list(texts))
+        until(lambda: [text for text in self.texts if text in texts] == list(texts))
 
 
 @pytest.fixture
@@ -99,7 +93,7 @@ def test_a_record_arrives_with_its_level_time_source_and_traceback(
         int("missing")
     except ValueError:
         logging.getLogger("concoord_ray.test").exception("it %s", "failed")
-    wait_until(lambda: received.records)
+    until(lambda: received.records)
     (record,) = received.records
     assert (record.name, record.levelname) == ("concoord_ray.test", "ERROR")
     assert record.source.startswith("replica 1 of here, pid ")  # type: ignore[attr-defined]
@@ -129,7 +123,7 @@ def test_a_full_queue_drops_lines_and_reports_their_number(
     log("replica 1 of here", log_to=f"127.0.0.1:{port}")
     say(*(f"{number} {'x' * 100}" for number in range(100)))
     received = Received(port)
-    wait_until(lambda: any("were dropped here" in text for text in received.texts))
+    until(lambda: any("were dropped here" in text for text in received.texts))
     say("after")
     received.wait_for("after")
     numbers = [int(text.split()[0]) for text in received.texts if text.endswith("x")]
@@ -155,7 +149,7 @@ def test_a_stalled_receiver_does_not_block_logging_or_get_lines_twice(
     say(*said)
     assert not records
     goes_on.set()
-    wait_until(lambda: len(records) >= len(said))
+    until(lambda: len(records) >= len(said))
     assert [record.getMessage() for record in records] == said
     receiver.close()
 
@@ -176,7 +170,7 @@ def test_a_handler_that_gives_up_removes_itself(
     monkeypatch.setattr(logs, "_GIVE_UP_S", 0.01)
     log("replica 1 of here").send_to(f"127.0.0.1:{free_port()}")
     say("nobody hears this")
-    wait_until(lambda: not any(isinstance(each, NetworkHandler) for each in logging.getLogger().handlers))
+    until(lambda: not any(isinstance(each, NetworkHandler) for each in logging.getLogger().handlers))
 
 
 @pytest.mark.parametrize(
@@ -196,10 +190,10 @@ def test_a_handler_that_gives_up_removes_itself(
 def test_the_receiver_reports_invalid_lines_and_reads_on(received: Received, junk: bytes) -> None:
     with send(received, line("before")) as sender, send(received, junk) as stranger:
         received.wait_for("before")
-        wait_until(lambda: any("no log line" in text for text in received.texts))
+        until(lambda: any("no log line" in text for text in received.texts))
         stranger.sendall(line("from the same connection"))
         sender.sendall(line("after"))
-        wait_until(lambda: {"from the same connection", "after"} <= set(received.texts))
+        until(lambda: {"from the same connection", "after"} <= set(received.texts))
 
 
 def test_a_partial_line_does_not_block_other_senders(received: Received) -> None:
@@ -212,7 +206,7 @@ def test_a_partial_line_does_not_block_other_senders(received: Received) -> None
 
 def test_control_characters_and_line_breaks_are_escaped(received: Received) -> None:
     with send(received, line("a\x1b[2Jb\x9bc\rd\n2026-01-01 CRITICAL forged", source="me\nyou")):
-        wait_until(lambda: received.records)
+        until(lambda: received.records)
     assert received.texts == ["a\\x1b[2Jb\\x9bc\\rd\n    2026-01-01 CRITICAL forged"]
     assert received.records[0].source == "me\\nyou"  # type: ignore[attr-defined]
 
@@ -240,7 +234,7 @@ def test_an_invalid_log_level_in_the_environment_is_logged(
 ) -> None:
     monkeypatch.setenv("CONCOORD_LOG_LEVEL", "LOUD")
     log("replica 1 of here", log_to=str(received.address))
-    wait_until(lambda: received.texts)
+    until(lambda: received.texts)
     assert "'LOUD'" in received.texts[0]
 
 
@@ -272,7 +266,7 @@ def test_with_tls_only_senders_with_a_certificate_are_heard(
     use(monkeypatch, certificates)
     received = Received()
     with send(received, line("forged")), socket.create_connection(received.address, PATIENCE_S):
-        wait_until(lambda: any("Set RAY_USE_TLS alike" in text for text in received.texts))
+        until(lambda: any("Set RAY_USE_TLS alike" in text for text in received.texts))
         log("replica 1 of here", log_to=str(received.address))
         said = [str(number) for number in range(200)]
         say(*said)
@@ -291,6 +285,6 @@ def test_with_tls_no_line_is_sent_in_clear(
     use(monkeypatch, certificates)
     log("replica 1 of here", log_to=str(received.address))
     say("private")
-    wait_until(lambda: "TLS failed" in caplog.text and received.texts)
+    until(lambda: "TLS failed" in caplog.text and received.texts)
     (told,) = received.texts
     assert "uses TLS, and this process does not" in told

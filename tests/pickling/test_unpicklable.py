@@ -65,6 +65,11 @@ class WithoutItsLock:
             return len(self.items)
 
 
+@pytest.fixture
+def log() -> RestoredLog:
+    return RestoredLog()
+
+
 @pytest.mark.parametrize(
     ("attribute", "named"),
     [
@@ -84,16 +89,13 @@ def test_objects_with_unpicklable_attributes_are_not_created(attribute: Callable
     client.create(Register, name="bad")
 
 
-def test_objects_that_cannot_be_restored_are_not_created() -> None:
-    log = RestoredLog()
+def test_objects_that_cannot_be_restored_are_not_created(log: RestoredLog) -> None:
     refusal = error(log.open().ask(creation(Proxy)))
     assert isinstance(refusal, TypeError)
     assert "__getattr__" in str(refusal) or "__getstate__" in str(refusal)
 
 
-def test_snapshots_use_getstate_and_setstate() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_snapshots_use_getstate_and_setstate(log: RestoredLog, client: Client) -> None:
     one = client.create(WithoutItsLock)
     log.restore()
     assert client.call(one, "count") == 1
@@ -188,18 +190,14 @@ class Nest:
 
 
 @pytest.mark.skipif((3, 12) <= sys.version_info < (3, 13), reason="its first releases have a lower limit of their own")
-def test_lists_deeper_than_the_recursion_limit_survive_a_restore() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_lists_deeper_than_the_recursion_limit_survive_a_restore(log: RestoredLog, client: Client) -> None:
     nest = client.create(Nest)
     client.call(nest, "nest", 1500)
     log.restore()
     client.call(nest, "unnest")
 
 
-def test_a_failed_snapshot_names_objects_that_are_nested_too_deeply() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_a_failed_snapshot_names_objects_that_are_nested_too_deeply(log: RestoredLog, client: Client) -> None:
     nest = client.create(Nest)
     client.call(nest, "nest", 100_000)
     with pytest.raises(SnapshotFailed, match="Nest, object 1: self is nested too deeply"):
@@ -221,9 +219,7 @@ class Shy:
         self.parts.append(Unique())
 
 
-def test_a_snapshot_that_cannot_be_restored_fails() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_a_snapshot_that_cannot_be_restored_fails(log: RestoredLog, client: Client) -> None:
     client.create(Register)
     shy = client.create(Shy)
     client.call(shy, "grow")

@@ -14,10 +14,10 @@ from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, 
 from concoord_ray.roles.acceptor import AcceptorRole, metadata_of
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
 from concoord_ray.roles.wire import decode
+from tests.integration.waiting import until_async
 from tests.support.roles import LEADER, boot
 
 PLACE = ProcessInfo("127.0.0.1", "a node", 1)
-PATIENCE_S = 20.0
 
 
 class Undecided:
@@ -35,14 +35,6 @@ class Undecided:
 
 def view_of(role: AcceptorRole) -> View:
     return View(0, (role.messenger.me,), (0,))
-
-
-async def until(condition: Any) -> None:
-    for _ in range(int(PATIENCE_S / 0.01)):
-        if condition():
-            return
-        await asyncio.sleep(0.01)
-    raise AssertionError("it has not come about")
 
 
 async def check_it_answers_after_the_metadata(it: Boot, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,7 +94,7 @@ async def check_it_answers_without_discovery(it: Boot, monkeypatch: pytest.Monke
     monkeypatch.setattr(role.messenger.peers, "send", lambda to, _, **__: sent.append(to))
     await role.start()
     role.receive(LEADER, [P1a(view_of(role), Ballot(1, 0, 1), 0)])
-    await until(lambda: LEADER in sent)
+    await until_async(lambda: LEADER in sent)
     await role.stop()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from typing import Any, NoReturn
 
 import pytest
@@ -21,6 +20,7 @@ from concoord_ray.roles.member_directory import Directory, MemberReport, Process
 from concoord_ray.roles.messaging import FailStop, Messenger
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
+from tests.integration.waiting import until_async
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot, process_info
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
@@ -70,61 +70,50 @@ class Fragile:
 
 
 @pytest.mark.parametrize("where", ["connected", "receive", "directory_changed", "disconnected", "tick"])
-def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
-
-    async def scenario() -> None:
-        messenger = Messenger(boot(Role.REPLICA), HERE, NoDiscovery(), handler, tick_interval_s=0.01)
-        if where == "tick":
-            await messenger.start()
-            await until(lambda: bool(handler.faults))
-        for _ in range(2):
-            messenger.peer_connected(PEER)
-            messenger.received_from_peer(PEER, [encode(Leading())])
-            messenger.received_from_peer(PEER, [encode(Directory(()))])
-            messenger.peer_has_room(lambda: handler.tick(0.0))
-            messenger.peer_disconnected(PEER)
-        await messenger.stop()
-
+async def test_a_role_takes_no_step_after_a_failed_one(where: str) -> None:
     handler = Fragile(where)
-    asyncio.run(scenario())
+    messenger = Messenger(boot(Role.REPLICA), HERE, NoDiscovery(), handler, tick_interval_s=0.01)
+    if where == "tick":
+        await messenger.start()
+        await until_async(lambda: bool(handler.faults))
+    for _ in range(2):
+        messenger.peer_connected(PEER)
+        messenger.received_from_peer(PEER, [encode(Leading())])
+        messenger.received_from_peer(PEER, [encode(Directory(()))])
+        messenger.peer_has_room(lambda: handler.tick(0.0))
+        messenger.peer_disconnected(PEER)
+    await messenger.stop()
     assert [str(fault) for fault in handler.faults] == [where]
     assert handler.steps.count(where) == 1
     assert handler.steps[-1] == where
 
 
-def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
+async def test_undecodable_messages_are_dropped_and_the_role_goes_on() -> None:
     report = encode(Report(MemberReport(PEER, Address("a host", 1), "a node", 1)))
     nonsense = [b"", b"\xc1", b"\x91" * 200_000, report.replace(b"a host", b"a\xffhost")]
-
-    async def scenario() -> None:
-        messenger = Messenger(boot(Role.REPLICA), HERE, NoDiscovery(), handler)
-        for payload in nonsense:
-            messenger.received_from_peer(PEER, [payload, encode(Leading())])
-        await messenger.stop()
-
     handler = Fragile("nowhere")
-    asyncio.run(scenario())
+    messenger = Messenger(boot(Role.REPLICA), HERE, NoDiscovery(), handler)
+    for payload in nonsense:
+        messenger.received_from_peer(PEER, [payload, encode(Leading())])
+    await messenger.stop()
     assert not handler.faults
     assert handler.steps == ["receive"] * len(nonsense)
 
 
-def test_a_failed_background_task_ends_the_role_but_a_cancelled_one_does_not() -> None:
-    async def scenario() -> None:
-        fail_stop = FailStop(told.append)
-        loop = asyncio.get_running_loop()
-        never = fail_stop.watch(loop.create_task(asyncio.sleep(PATIENCE_S)))
-        fails = fail_stop.watch(loop.create_task(fail()))
-        await asyncio.wait([fails])
-        never.cancel()
-        await asyncio.wait([never])
-        await asyncio.sleep(0)
-        fail_stop.step(told.append, Bug("the state is whole"))
-
+async def test_a_failed_background_task_ends_the_role_but_a_cancelled_one_does_not() -> None:
     async def fail() -> None:
         raise Bug("work")
 
     told: list[BaseException] = []
-    asyncio.run(scenario())
+    fail_stop = FailStop(told.append)
+    loop = asyncio.get_running_loop()
+    never = fail_stop.watch(loop.create_task(asyncio.sleep(PATIENCE_S)))
+    fails = fail_stop.watch(loop.create_task(fail()))
+    await asyncio.wait([fails])
+    never.cancel()
+    await asyncio.wait([never])
+    await asyncio.sleep(0)
+    fail_stop.step(told.append, Bug("the state is whole"))
     assert list(map(str, told)) == ["work", "the state is whole"]
 
 
@@ -148,14 +137,6 @@ def test_a_failed_step_of_a_client_ends_its_pending_calls(sent: Sent) -> None:
 
 
 # The end of the process.
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async def look() -> None:
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.002)
-
-    await asyncio.wait_for(look(), PATIENCE_S)
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from concoord_ray.errors import ArchiveUnavailable
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.supervisor import Supervisor
+from tests.integration.waiting import until
 from tests.machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
 
@@ -43,13 +44,6 @@ class Pair:
 
     def claim(self, release: Manifest) -> None:
         assert self.chain.claim(run_info(self.green.boot(Role.REPLICA, 0)), release)
-
-
-def until(holds: Callable[[], object]) -> None:
-    until_s = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.005)
 
 
 def refuse(*_: object) -> None:

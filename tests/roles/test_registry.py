@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 
@@ -18,12 +17,12 @@ from concoord_ray.roles.member_directory import Directory, MemberReport, Process
 from concoord_ray.roles.messaging import Messenger
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.wire import WireMessage
+from tests.integration.waiting import until_async
 from tests.support.roles import boot, process_info
 
 PLACE = ProcessInfo("127.0.0.1", "a node", 1)
 SILENT_AFTER_S = 0.3
 FORGET_AFTER_S = 1.0
-PATIENCE_S = 20.0
 
 
 @pytest.fixture(autouse=True)
@@ -87,14 +86,6 @@ def silence(role: AcceptorRole | RegistryRole, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(role.messenger.peers, "broadcast", lambda *_: None)
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async def look() -> None:
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-    await asyncio.wait_for(look(), PATIENCE_S)
-
-
 def listed(registry: RegistryRole, watcher: AcceptorRole) -> Member | None:
     """Return the acceptor that the registry lists, as another member knows it."""
     assert registry.messenger.me in watcher.messenger.peers.members()
@@ -102,101 +93,85 @@ def listed(registry: RegistryRole, watcher: AcceptorRole) -> Member | None:
     return None if found is None else found.member
 
 
-def run(test: Callable[[Ray], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(test(Ray()))
+@pytest.fixture
+def ray() -> Ray:
+    return Ray()
 
 
-def test_the_registry_lists_the_incarnation_that_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(ray: Ray) -> None:
-        registry = await a_registry(ray)
-        first = await an_acceptor(ray)
-        await until(lambda: first.messenger.directory.find(Role.ACCEPTOR, 0) is not None)
-        second = await an_acceptor(ray)
-        await until(lambda: registry.messenger.me in second.messenger.peers.members())
-        await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert listed(registry, second) == first.messenger.me
-        silence(first, monkeypatch)
-        await until(lambda: listed(registry, second) == second.messenger.me)
-        monkeypatch.undo()  # The first reports again, but is not listed.
-        await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert listed(registry, first) == second.messenger.me
-        await second.stop()
-        await until(lambda: listed(registry, first) == first.messenger.me)
-        await first.stop()
-        await registry.stop()
-
-    run(test)
+async def test_the_registry_lists_the_incarnation_that_reports(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
+    registry = await a_registry(ray)
+    first = await an_acceptor(ray)
+    await until_async(lambda: first.messenger.directory.find(Role.ACCEPTOR, 0) is not None)
+    second = await an_acceptor(ray)
+    await until_async(lambda: registry.messenger.me in second.messenger.peers.members())
+    await asyncio.sleep(2 * SILENT_AFTER_S)
+    assert listed(registry, second) == first.messenger.me
+    silence(first, monkeypatch)
+    await until_async(lambda: listed(registry, second) == second.messenger.me)
+    monkeypatch.undo()  # The first reports again, but is not listed.
+    await asyncio.sleep(2 * SILENT_AFTER_S)
+    assert listed(registry, first) == second.messenger.me
+    await second.stop()
+    await until_async(lambda: listed(registry, first) == first.messenger.me)
+    await first.stop()
+    await registry.stop()
 
 
-def test_the_directory_names_a_silent_member_as_late(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(ray: Ray) -> None:
-        registry, acceptor = await a_registry(ray), await an_acceptor(ray)
-        member = acceptor.messenger
-        await until(lambda: member.listed.find(Role.ACCEPTOR, 0) is not None)
-        with monkeypatch.context() as patched:
-            silence(acceptor, patched)
-            await until(lambda: member.listed.late == (member.me,))
-        await until(lambda: bool(member.listed.members) and not member.listed.late)
-        await acceptor.stop()
-        await registry.stop()
-
+async def test_the_directory_names_a_silent_member_as_late(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry_module, "_LATE_AFTER_S", 0.1)
-    run(test)
+    registry, acceptor = await a_registry(ray), await an_acceptor(ray)
+    member = acceptor.messenger
+    await until_async(lambda: member.listed.find(Role.ACCEPTOR, 0) is not None)
+    with monkeypatch.context() as patched:
+        silence(acceptor, patched)
+        await until_async(lambda: member.listed.late == (member.me,))
+    await until_async(lambda: bool(member.listed.members) and not member.listed.late)
+    await acceptor.stop()
+    await registry.stop()
 
 
-def test_a_member_leaves_a_silent_registry_for_its_successor(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(ray: Ray) -> None:
-        first = await a_registry(ray)
-        acceptor = await an_acceptor(ray)
-        await until(lambda: first.messenger.me in acceptor.messenger.peers.members())
-        second = await a_registry(ray)
-        monkeypatch.setattr(registry_module, "exit_broken", lambda *_: None)
-        await asyncio.sleep(2 * SILENT_AFTER_S)
-        assert acceptor.messenger.peers.members() == [first.messenger.me]
-        silence(first, monkeypatch)
-        await until(lambda: acceptor.messenger.peers.members() == [second.messenger.me])
-        for role in (acceptor, first, second):
-            await role.stop()
-
-    run(test)
+async def test_a_member_leaves_a_silent_registry_for_its_successor(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = await a_registry(ray)
+    acceptor = await an_acceptor(ray)
+    await until_async(lambda: first.messenger.me in acceptor.messenger.peers.members())
+    second = await a_registry(ray)
+    monkeypatch.setattr(registry_module, "exit_broken", lambda *_: None)
+    await asyncio.sleep(2 * SILENT_AFTER_S)
+    assert acceptor.messenger.peers.members() == [first.messenger.me]
+    silence(first, monkeypatch)
+    await until_async(lambda: acceptor.messenger.peers.members() == [second.messenger.me])
+    for role in (acceptor, first, second):
+        await role.stop()
 
 
-def test_a_registry_ends_when_ray_has_started_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_registry_ends_when_ray_has_started_another(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[Member] = []
     monkeypatch.setattr(registry_module, "exit_broken", lambda member, _: ended.append(member))
-
-    async def test(ray: Ray) -> None:
-        first = await a_registry(ray)
-        await asyncio.sleep(0.5)
-        assert not ended
-        second = await a_registry(ray)
-        await until(lambda: first.messenger.me in ended)
-        assert second.messenger.me not in ended
-        for role in (first, second):
-            await role.stop()
-
-    run(test)
+    first = await a_registry(ray)
+    await asyncio.sleep(0.5)
+    assert not ended
+    second = await a_registry(ray)
+    await until_async(lambda: first.messenger.me in ended)
+    assert second.messenger.me not in ended
+    for role in (first, second):
+        await role.stop()
 
 
-def test_a_gateway_stops_dialling_a_stopped_replica() -> None:
+async def test_a_gateway_stops_dialling_a_stopped_replica(ray: Ray) -> None:
     """But not at once if the registry is new, and may not know the replica yet."""
-
-    async def test(ray: Ray) -> None:
-        registry = await a_registry(ray)
-        replica = Messenger(boot(Role.REPLICA), PLACE, ray, Idle())
-        await replica.start()
-        gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
-        await gateway.start()
-        await until(lambda: gateway.messenger.peers.is_connected(replica.me))
-        await replica.stop()
-        await registry.stop()
-        await asyncio.sleep(2 * FORGET_AFTER_S)
-        registry = await a_registry(ray)
-        await until(lambda: registry.messenger.me in gateway.messenger.peers.members())
-        assert list(gateway.messenger.peers.targets(Role.REPLICA)) == [replica.me]
-        await until(lambda: not gateway.messenger.peers.targets(Role.REPLICA))
-        assert gateway.messenger.directory.find(Role.REPLICA, 0) is None
-        await gateway.stop()
-        await registry.stop()
-
-    run(test)
+    registry = await a_registry(ray)
+    replica = Messenger(boot(Role.REPLICA), PLACE, ray, Idle())
+    await replica.start()
+    gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
+    await gateway.start()
+    await until_async(lambda: gateway.messenger.peers.is_connected(replica.me))
+    await replica.stop()
+    await registry.stop()
+    await asyncio.sleep(2 * FORGET_AFTER_S)
+    registry = await a_registry(ray)
+    await until_async(lambda: registry.messenger.me in gateway.messenger.peers.members())
+    assert list(gateway.messenger.peers.targets(Role.REPLICA)) == [replica.me]
+    await until_async(lambda: not gateway.messenger.peers.targets(Role.REPLICA))
+    assert gateway.messenger.directory.find(Role.REPLICA, 0) is None
+    await gateway.stop()
+    await registry.stop()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import time
 from collections.abc import Callable
@@ -76,67 +75,57 @@ def answer(seq: int) -> Reply:
     return Reply(7, seq, Outcome.PLAIN, b"")
 
 
-def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
-    async def main() -> None:
-        role = replica()
-        old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
-        role.messenger.peers.opened(old)
-        assert old.sent == [NotLeader(None, has_quorum=True)]
-        role.messenger.peers.opened(new)
-        assert new.sent == [NotLeader(None, has_quorum=True)]
-        assert len(old.sent) == 1
-
-    asyncio.run(main())
+async def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> None:
+    role = replica()
+    old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
+    role.messenger.peers.opened(old)
+    assert old.sent == [NotLeader(None, has_quorum=True)]
+    role.messenger.peers.opened(new)
+    assert new.sent == [NotLeader(None, has_quorum=True)]
+    assert len(old.sent) == 1
 
 
-def test_a_full_old_connection_does_not_block_the_new_one() -> None:
-    async def main() -> None:
-        role = replica()
-        peers, replies, service = role.messenger.peers, role._replies, role._service
-        old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
-        peers.opened(old)
-        old.has_room = False
-        replies.send([(CLIENT, answer(1))])
-        assert CLIENT in service._crowded
-        peers.opened(new)
-        peers.closed(old, None)
-        replies.send([(CLIENT, answer(2))])
-        assert new.sent[1:] == [answer(2)]
-        assert not service._crowded
-
-    asyncio.run(main())
+async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
+    role = replica()
+    peers, replies, service = role.messenger.peers, role._replies, role._service
+    old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
+    peers.opened(old)
+    old.has_room = False
+    replies.send([(CLIENT, answer(1))])
+    assert CLIENT in service._crowded
+    peers.opened(new)
+    peers.closed(old, None)
+    replies.send([(CLIENT, answer(2))])
+    assert new.sent[1:] == [answer(2)]
+    assert not service._crowded
 
 
 @pytest.mark.parametrize("began", ["candidacy", "phase 1", "leadership"])
-def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) -> None:
+async def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) -> None:
     """It does not tick, and so would never notice that nobody follows it."""
+    role = replica()
+    core = role._service.replica
+    core.tick(core.election.deadline_s)
+    pong = Pong(0, BOTTOM, core._quorum_check.round.nonce, 0)
 
-    async def main() -> None:
-        role = replica()
-        core = role._service.replica
-        core.tick(core.election.deadline_s)
-        pong = Pong(0, BOTTOM, core._quorum_check.round.nonce, 0)
+    def answer_pings() -> None:
+        for acceptor in ACCEPTORS:
+            role._service.receive_peer(acceptor, pong, time.monotonic())
 
-        def answer_pings() -> None:
-            for acceptor in ACCEPTORS:
-                role._service.receive_peer(acceptor, pong, time.monotonic())
+    def promise() -> None:
+        ballot = core.leader.ballot
+        for acceptor in ACCEPTORS:
+            role._service.receive_peer(acceptor, P1b(0, ballot, ballot, 0, (), None, 0), time.monotonic())
 
-        def promise() -> None:
-            ballot = core.leader.ballot
-            for acceptor in ACCEPTORS:
-                role._service.receive_peer(acceptor, P1b(0, ballot, ballot, 0, (), None, 0), time.monotonic())
-
-        steps = {"candidacy": [], "phase 1": [answer_pings], "leadership": [answer_pings, promise]}[began]
-        for step in steps:
-            step()
-        assert core.is_leader is (began == "leadership")
-        role._displace(role._service, Member(Role.REPLICA, 0, 777))
-        answer_pings()
-        promise()
-        role.tick(time.monotonic() + 1000.0)
-        assert not core.is_leader
-        role._displace(role._service, role.messenger.me)
-        core.tick(core.election.deadline_s)
-        assert core.election.candidacy is Candidacy.CANDIDATE
-
-    asyncio.run(main())
+    steps = {"candidacy": [], "phase 1": [answer_pings], "leadership": [answer_pings, promise]}[began]
+    for step in steps:
+        step()
+    assert core.is_leader is (began == "leadership")
+    role._displace(role._service, Member(Role.REPLICA, 0, 777))
+    answer_pings()
+    promise()
+    role.tick(time.monotonic() + 1000.0)
+    assert not core.is_leader
+    role._displace(role._service, role.messenger.me)
+    core.tick(core.election.deadline_s)
+    assert core.election.candidacy is Candidacy.CANDIDATE

@@ -46,16 +46,13 @@ class Disk:
         assert self.works.wait(PATIENCE_S)
 
 
-def test_close_waits_for_the_disk(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        disk = Disk(tmp_path)
-        disk.works.clear()
-        disk.keep(10)
-        closing = asyncio.ensure_future(disk.store.close())
-        await asyncio.sleep(0.01)
-        assert not closing.done()
-        disk.works.set()
-        await closing
-        assert [path.name for path in disk.store.directory.glob("snapshot-*")] == [f"snapshot-{10:020}"]
-
-    asyncio.run(scenario())
+async def test_close_waits_for_the_disk(tmp_path: Path) -> None:
+    disk = Disk(tmp_path)
+    disk.works.clear()
+    disk.keep(10)
+    closing = asyncio.ensure_future(disk.store.close())
+    await asyncio.sleep(0.01)
+    assert not closing.done()
+    disk.works.set()
+    await closing
+    assert [path.name for path in disk.store.directory.glob("snapshot-*")] == [f"snapshot-{10:020}"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.member_directory import ProcessInfo
 from concoord_ray.roles.replica import ReplicaRole
+from tests.integration.waiting import until_async
 from tests.support.roles import boot
 
 #: An address that no machine has.
@@ -35,33 +35,21 @@ class Nobody:
 
 
 @pytest.mark.parametrize(("role", "kind"), [(Role.ACCEPTOR, AcceptorRole), (Role.REPLICA, ReplicaRole)])
-def test_a_role_that_cannot_listen_unlocks_its_data(
+async def test_a_role_that_cannot_listen_unlocks_its_data(
     tmp_path: Path, role: Role, kind: type[AcceptorRole | ReplicaRole]
 ) -> None:
     """Otherwise the next attempt in the same process would find the data in use, and begin without them."""
     it = boot(role, storage=str(tmp_path))
-
-    async def scenario() -> None:
-        first = kind(it, NOWHERE, Nobody())
-        with pytest.raises(ConfigurationError, match="cannot listen"):
-            await first.start()
-        assert not is_locked(it.data_directory())
-        again = kind(it, HERE, Nobody())
-        await again.start()
-        if role is Role.ACCEPTOR:
-            assert again.messenger.me == first.messenger.me
-        await again.stop()
-
-    asyncio.run(scenario())
+    first = kind(it, NOWHERE, Nobody())
+    with pytest.raises(ConfigurationError, match="cannot listen"):
+        await first.start()
+    assert not is_locked(it.data_directory())
+    again = kind(it, HERE, Nobody())
+    await again.start()
+    if role is Role.ACCEPTOR:
+        assert again.messenger.me == first.messenger.me
+    await again.stop()
     assert [path.name for path in it.data_directory().parent.iterdir()] == [it.data_directory().name]
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    for _ in range(1000):
-        if condition():
-            return
-        await asyncio.sleep(0.01)
-    raise AssertionError("it does not come true")
 
 
 class Begun(Nobody):
@@ -71,39 +59,31 @@ class Begun(Nobody):
         return View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
 
 
-def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
+async def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> None:
     """The state is not kept either, or the replica would begin with it after a restart."""
     it = boot(Role.REPLICA, storage=str(tmp_path))
-
-    async def scenario() -> None:
-        replica = ReplicaRole(it, HERE, Begun())
-        await replica.start()
-        await until(lambda: replica.messenger.own_report().view is not None)
-        executor = StateMachine(it.ensemble)
-        executor.state.next_slot = 500
-        with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
-            await replica.seed(bytes(executor.snapshot()))
-        await replica.stop()
-
-    asyncio.run(scenario())
+    replica = ReplicaRole(it, HERE, Begun())
+    await replica.start()
+    await until_async(lambda: replica.messenger.own_report().view is not None)
+    executor = StateMachine(it.ensemble)
+    executor.state.next_slot = 500
+    with pytest.raises(ConfigurationError, match=r"has already started.*concoord\.recover"):
+        await replica.seed(bytes(executor.snapshot()))
+    await replica.stop()
     assert not list(it.data_directory().glob("*-*"))
 
 
-def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path) -> None:
+async def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path) -> None:
     it = boot(Role.REPLICA, storage=str(tmp_path))
     executor = StateMachine(it.ensemble)
     executor.state.next_slot = 500
-
-    async def scenario() -> None:
-        given = ReplicaRole(it, HERE, Nobody())
-        await given.start()
-        await given.seed(bytes(executor.snapshot()))
-        assert sorted(path.name for path in it.data_directory().iterdir()) == ["lock", f"seed-{500:020}"]
-        await given.stop()
-        begins = ReplicaRole(it, HERE, Begun())
-        await begins.start()
-        await until(lambda: begins.messenger.own_report().applied_slot == 500)
-        await begins.stop()
-
-    asyncio.run(scenario())
+    given = ReplicaRole(it, HERE, Nobody())
+    await given.start()
+    await given.seed(bytes(executor.snapshot()))
+    assert sorted(path.name for path in it.data_directory().iterdir()) == ["lock", f"seed-{500:020}"]
+    await given.stop()
+    begins = ReplicaRole(it, HERE, Begun())
+    await begins.start()
+    await until_async(lambda: begins.messenger.own_report().applied_slot == 500)
+    await begins.stop()
     assert f"snapshot-{500:020}" in [path.name for path in it.data_directory().iterdir()]

@@ -22,7 +22,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime import guards
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.threadingobject import DBarrier, DSemaphore
-from tests.machine.log import Handle, Log, calling, error, refused, result
+from tests.machine.log import Client, Handle, Log, calling, error, refused, result
 
 
 class Buffer:
@@ -136,8 +136,7 @@ def answers(replies: list[Reply]) -> dict[int, Any]:
     return {reply.session: result(reply) for reply in replies}
 
 
-def test_guards_get_the_arguments_that_they_name() -> None:
-    log = Log()
+def test_guards_get_the_arguments_that_they_name(log: Log) -> None:
     few, many, other, producer = (log.open() for _ in range(4))
     store = producer.create(Store)
     many.park(store, "take", "nuts", n=3)
@@ -148,8 +147,7 @@ def test_guards_get_the_arguments_that_they_name() -> None:
     assert answers(producer.send(calling(store, "add", "nuts", 2))).keys() == {producer.session, many.session}
 
 
-def test_calls_whose_guards_hold_run_in_order_of_arrival() -> None:
-    log = Log()
+def test_calls_whose_guards_hold_run_in_order_of_arrival(log: Log) -> None:
     first, second, third, producer = (log.open() for _ in range(4))
     store = producer.create(Store)
     first.park(store, "take", "nuts", 2)
@@ -159,8 +157,7 @@ def test_calls_whose_guards_hold_run_in_order_of_arrival() -> None:
     assert [reply.session for reply in replies] == [producer.session, first.session, second.session]
 
 
-def test_guards_may_have_variable_arguments() -> None:
-    log = Log()
+def test_guards_may_have_variable_arguments(log: Log) -> None:
     client, producer = log.open(), log.open()
     store = client.create(Store)
     client.park(store, "take_each", "nuts", "bolts")
@@ -168,8 +165,7 @@ def test_guards_may_have_variable_arguments() -> None:
     assert answers(producer.send(calling(store, "add", "bolts", 1)))[client.session] == "nuts and bolts"
 
 
-def test_guards_may_have_default_arguments_of_their_own() -> None:
-    log = Log()
+def test_guards_may_have_default_arguments_of_their_own(log: Log) -> None:
     client, producer = log.open(), log.open()
     store = client.create(Store)
     client.park(store, "count")
@@ -177,8 +173,7 @@ def test_guards_may_have_default_arguments_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_guards_may_depend_on_objects_among_the_arguments(is_restored: bool) -> None:
-    log = Log()
+def test_guards_may_depend_on_objects_among_the_arguments(is_restored: bool, log: Log) -> None:
     client, producer = log.open(), log.open()
     store, buffer = client.create(Store), client.create(Buffer)
     client.park(store, "copy", Handle(buffer))
@@ -189,15 +184,12 @@ def test_guards_may_depend_on_objects_among_the_arguments(is_restored: bool) -> 
     assert answers(producer.send(calling(buffer, "put", "a")))[client.session] == ["a"]
 
 
-def test_a_call_without_an_argument_of_its_guard_raises_an_error() -> None:
-    log = Log()
-    client = log.open()
+def test_a_call_without_an_argument_of_its_guard_raises_an_error(client: Client) -> None:
     reply = client.ask(calling(client.create(Store), "take"))
     assert "lacks the argument 'kind'" in str(error(reply))
 
 
-def test_a_guard_is_evaluated_once_for_all_calls_with_the_same_arguments() -> None:
-    log = Log()
+def test_a_guard_is_evaluated_once_for_all_calls_with_the_same_arguments(log: Log) -> None:
     clients = [log.open() for _ in range(20)]
     store = clients[0].create(Store)
     for client in clients:
@@ -238,16 +230,13 @@ def test_guards_with_unknown_parameters_are_refused_by_the_decorator() -> None:
             def take(self, n: int) -> None: ...
 
 
-def test_a_call_whose_guard_holds_runs_at_once() -> None:
-    log = Log()
-    client = log.open()
+def test_a_call_whose_guard_holds_runs_at_once(client: Client) -> None:
     buffer = client.create(Buffer)
     assert client.call(buffer, "put", "a") is None
     assert client.call(buffer, "take") == "a"
 
 
-def test_a_call_waits_until_its_guard_holds() -> None:
-    log = Log()
+def test_a_call_waits_until_its_guard_holds(log: Log) -> None:
     consumer, producer = log.open(), log.open()
     buffer = consumer.create(Buffer)
     waiting = consumer.park(buffer, "take")
@@ -259,8 +248,7 @@ def test_a_call_waits_until_its_guard_holds() -> None:
     assert result(producer.read(buffer, "count")) == 0
 
 
-def test_waiting_calls_of_different_methods_run_in_order_of_arrival() -> None:
-    log = Log()
+def test_waiting_calls_of_different_methods_run_in_order_of_arrival(log: Log) -> None:
     first, second, third, producer = (log.open() for _ in range(4))
     buffer = first.create(Buffer, 5)
     two = first.park(buffer, "take_two")
@@ -274,9 +262,8 @@ def test_waiting_calls_of_different_methods_run_in_order_of_arrival() -> None:
     assert [result(r) for r in replies if r.session == first.session and r.seq == two] == [["c", "d"]]
 
 
-def test_a_take_wakes_a_waiting_put() -> None:
+def test_a_take_wakes_a_waiting_put(log: Log) -> None:
     """The woken put leaves a call waiting whose guard is still false."""
-    log = Log()
     client, producer, consumer = log.open(), log.open(), log.open()
     buffer = client.create(Buffer, 1)
     client.call(buffer, "put", "a")
@@ -286,8 +273,7 @@ def test_a_take_wakes_a_waiting_put() -> None:
     assert [result(r) for r in replies] == ["a", None]
 
 
-def test_an_exception_of_a_woken_call_goes_to_its_own_caller() -> None:
-    log = Log()
+def test_an_exception_of_a_woken_call_goes_to_its_own_caller(log: Log) -> None:
     consumer, producer = log.open(), log.open()
     buffer = consumer.create(Buffer)
     consumer.park(buffer, "take_and_raise")
@@ -296,8 +282,7 @@ def test_an_exception_of_a_woken_call_goes_to_its_own_caller() -> None:
     assert isinstance(error(woken), KeyError)
 
 
-def test_an_exception_of_a_guard_goes_to_the_waiting_callers() -> None:
-    log = Log()
+def test_an_exception_of_a_guard_goes_to_the_waiting_callers(log: Log) -> None:
     client, producer = log.open(), log.open()
     buffer = client.create(Buffer)
     (reply,) = client.send(calling(buffer, "blunder"))
@@ -307,16 +292,13 @@ def test_an_exception_of_a_guard_goes_to_the_waiting_callers() -> None:
     assert {r.seq for r in replies if r.session == client.session} == {one, two}
 
 
-def test_guards_cannot_acquire_permits() -> None:
-    log = Log()
-    client = log.open()
+def test_guards_cannot_acquire_permits(client: Client) -> None:
     gate = client.create(Gate)
     (reply,) = client.send(calling(gate, "grab"))
     assert "readonly" in str(error(reply))
 
 
-def test_a_guarded_call_may_wait_for_a_semaphore_next() -> None:
-    log = Log()
+def test_a_guarded_call_may_wait_for_a_semaphore_next(log: Log) -> None:
     holder, waiter, opener = log.open(), log.open(), log.open()
     gate = opener.create(Gate)
     first = holder.park(gate, "enter")
@@ -329,8 +311,7 @@ def test_a_guarded_call_may_wait_for_a_semaphore_next() -> None:
     ]
 
 
-def test_a_guarded_call_that_is_cancelled_never_runs() -> None:
-    log = Log()
+def test_a_guarded_call_that_is_cancelled_never_runs(log: Log) -> None:
     consumer, producer = log.open(), log.open()
     buffer = consumer.create(Buffer)
     waiting = consumer.park(buffer, "take")
@@ -340,8 +321,7 @@ def test_a_guarded_call_that_is_cancelled_never_runs() -> None:
     assert producer.call(buffer, "take") == "a"
 
 
-def test_guarded_calls_of_a_closed_session_never_run() -> None:
-    log = Log()
+def test_guarded_calls_of_a_closed_session_never_run(log: Log) -> None:
     consumer, producer = log.open(), log.open()
     buffer = consumer.create(Buffer)
     consumer.park(buffer, "take")
@@ -368,8 +348,7 @@ class Room:
 
 
 @pytest.mark.parametrize("how", ["acknowledged", "elsewhere", "cancelled"])
-def test_guards_are_evaluated_again_when_a_waiting_call_ends(how: str) -> None:
-    log = Log()
+def test_guards_are_evaluated_again_when_a_waiting_call_ends(how: str, log: Log) -> None:
     waiter, cleaner = log.open(), log.open()
     room, elsewhere = waiter.create(Room), waiter.create(Room)
     parked = waiter.park(room, "wait")
@@ -383,8 +362,7 @@ def test_guards_are_evaluated_again_when_a_waiting_call_ends(how: str) -> None:
     assert [result(reply) for reply in replies if reply.session == cleaner.session] == ["cleaned"]
 
 
-def test_deleting_an_object_ends_its_guarded_calls() -> None:
-    log = Log()
+def test_deleting_an_object_ends_its_guarded_calls(log: Log) -> None:
     consumer, other = log.open(), log.open()
     buffer = consumer.create(Buffer)
     waiting = consumer.park(buffer, "take")
@@ -394,8 +372,7 @@ def test_deleting_an_object_ends_its_guarded_calls() -> None:
 
 
 @pytest.mark.parametrize("method", ["feed", "feed_kept"])
-def test_guards_are_evaluated_when_another_object_changes_the_state(method: str) -> None:
-    log = Log()
+def test_guards_are_evaluated_when_another_object_changes_the_state(method: str, log: Log) -> None:
     consumer, producer = log.open(), log.open()
     buffer = consumer.create(Buffer)
     feeder = producer.create(Feeder, Handle(buffer))
@@ -420,8 +397,7 @@ class Relay:
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_objects_that_share_state_through_a_deleted_one_still_wake_each_other(is_restored: bool) -> None:
-    log = Log()
+def test_objects_that_share_state_through_a_deleted_one_still_wake_each_other(is_restored: bool, log: Log) -> None:
     producer, consumer = log.open(), log.open()
     first = producer.create(Relay)
     between = producer.create(Relay, Handle(first))
@@ -436,10 +412,8 @@ def test_objects_that_share_state_through_a_deleted_one_still_wake_each_other(is
     assert [result(r) for r in replies if (r.session, r.seq) == (consumer.session, waiting)] == ["a"]
 
 
-def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
+def test_calls_look_only_at_objects_in_which_calls_wait(log: Log, client: Client) -> None:
     """The cost of a call must not grow with the number of objects in its object's group."""
-    log = Log()
-    client = log.open()
     hub = client.create(Feeder)
     items = [client.create(Buffer) for _ in range(500)]
     for item in items:
@@ -469,10 +443,8 @@ def test_calls_look_only_at_objects_in_which_calls_wait() -> None:
     assert table.group(hub) is None
 
 
-def test_reads_do_not_join_groups() -> None:
+def test_reads_do_not_join_groups(log: Log, client: Client) -> None:
     """Reads run on the leader alone. Joining would wake calls there that still wait on the other replicas."""
-    log = Log()
-    client = log.open()
     feeder, buffer = client.create(Feeder), client.create(Buffer)
     leader, follower = log.machines
     reply = leader.read(Entry(client.session, -1, (), encode_message(calling(feeder, "sees", Handle(buffer)))))
@@ -483,9 +455,7 @@ def test_reads_do_not_join_groups() -> None:
     assert leader.objects.may_be_ready(feeder) == follower.objects.may_be_ready(feeder) == []
 
 
-def test_commands_on_unrelated_objects_evaluate_no_guard() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_commands_on_unrelated_objects_evaluate_no_guard(log: Log, client: Client, other: Client) -> None:
     buffer, unrelated = client.create(Buffer), other.create(Buffer)
     client.park(buffer, "take")
     for executor in log.machines:
@@ -503,8 +473,7 @@ def test_guarded_methods_are_flagged_as_parking_and_cannot_be_readonly() -> None
         when(True)  # type: ignore[arg-type]
 
 
-def test_a_call_of_a_missing_object_leaves_the_calls_that_wait_for_guards_alone() -> None:
-    client = Log().open()
+def test_a_call_of_a_missing_object_leaves_the_calls_that_wait_for_guards_alone(client: Client) -> None:
     buffer = client.create(Buffer)
     waiting = client.park(buffer, "take")
     assert [refused(each) for each in client.send(calling(buffer + 1, "put", "a"))] == ["NoSuchObject"]

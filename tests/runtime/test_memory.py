@@ -10,7 +10,7 @@ from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import when
-from tests.machine.log import Log, calling, error, no_handles
+from tests.machine.log import Client, Log, calling, error, no_handles
 
 
 class OutOfMemory:
@@ -62,9 +62,7 @@ class Glutton:
         self.is_hungry = True
 
 
-def test_a_memory_error_of_a_guard_goes_to_the_waiting_callers() -> None:
-    log = Log()
-    client = log.open()
+def test_a_memory_error_of_a_guard_goes_to_the_waiting_callers(client: Client) -> None:
     glutton = client.create(Glutton)
     waiting = client.park(glutton, "eat")
     (told,) = [reply for reply in client.send(calling(glutton, "grow_hungry")) if reply.seq == waiting]

@@ -6,7 +6,7 @@ import pytest
 
 from concoord_ray.objects import Lock, Semaphore
 from concoord_ray.protocol.commands import Cancel
-from tests.machine.log import SECOND_NS, Log, calling, result
+from tests.machine.log import SECOND_NS, Client, Log, calling, result
 from tests.machine.samples import Register
 
 
@@ -18,8 +18,7 @@ def held(log: Log) -> int:
     return lock
 
 
-def test_a_wait_ends_at_its_deadline_and_not_before() -> None:
-    log = Log()
+def test_a_wait_ends_at_its_deadline_and_not_before(log: Log) -> None:
     lock, client = held(log), log.open()
     parked = client.park(lock, "acquire", timeout=1.0)
     assert log.applied.next_deadline_ns == log.time_ns + SECOND_NS
@@ -29,23 +28,20 @@ def test_a_wait_ends_at_its_deadline_and_not_before() -> None:
     assert log.applied.next_deadline_ns is None
 
 
-def test_waits_end_in_the_order_of_their_deadlines() -> None:
-    log = Log()
+def test_waits_end_in_the_order_of_their_deadlines(log: Log) -> None:
     lock, client = held(log), log.open()
     parked = {s: client.park(lock, "acquire", timeout=s) for s in (3.0, 1.0, 2.0, 1.5)}
     assert [r.seq for r in log.pass_time(10.0)] == [parked[s] for s in (1.0, 1.5, 2.0, 3.0)]
 
 
-def test_waits_with_one_deadline_end_in_the_order_of_arrival() -> None:
-    log = Log()
+def test_waits_with_one_deadline_end_in_the_order_of_arrival(log: Log) -> None:
     lock, client = held(log), log.open()
     entries = [client.entry(calling(lock, "acquire", timeout=1.0)) for _ in range(5)]
     assert log.decide(*entries) == []
     assert [r.seq for r in log.pass_time(1.0)] == [entry.seq for entry in entries]
 
 
-def test_a_deadline_is_handled_before_the_commands_of_the_batch_that_passes_it() -> None:
-    log = Log()
+def test_a_deadline_is_handled_before_the_commands_of_the_batch_that_passes_it(log: Log) -> None:
     holder, client = log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -57,8 +53,7 @@ def test_a_deadline_is_handled_before_the_commands_of_the_batch_that_passes_it()
     assert client.call(lock, "acquire", blocking=False) is True
 
 
-def test_a_call_that_was_woken_in_time_does_not_time_out() -> None:
-    log = Log()
+def test_a_call_that_was_woken_in_time_does_not_time_out(log: Log) -> None:
     holder, client = log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -69,8 +64,7 @@ def test_a_call_that_was_woken_in_time_does_not_time_out() -> None:
     assert result(client.read(lock, "locked")) is True
 
 
-def test_a_call_that_was_cancelled_does_not_time_out() -> None:
-    log = Log()
+def test_a_call_that_was_cancelled_does_not_time_out(log: Log) -> None:
     lock, client = held(log), log.open()
     parked = client.park(lock, "acquire", timeout=1.0)
     client.send(Cancel(parked))
@@ -78,8 +72,7 @@ def test_a_call_that_was_cancelled_does_not_time_out() -> None:
     assert log.pass_time(2.0) == []
 
 
-def test_a_waiter_that_timed_out_is_not_granted() -> None:
-    log = Log()
+def test_a_waiter_that_timed_out_is_not_granted(log: Log) -> None:
     holder, hasty, patient = log.open(), log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -91,9 +84,8 @@ def test_a_waiter_that_timed_out_is_not_granted() -> None:
 
 
 @pytest.mark.parametrize("timeout", [1e-9, 1e-12])
-def test_the_shortest_timeouts_have_deadlines_in_the_future(timeout: float) -> None:
+def test_the_shortest_timeouts_have_deadlines_in_the_future(timeout: float, log: Log) -> None:
     """The leader proposes a stamp only for a deadline that the log's time has not reached."""
-    log = Log()
     lock, client = held(log), log.open()
     client.park(lock, "acquire", timeout=timeout)
     assert log.applied.next_deadline_ns is not None
@@ -102,15 +94,12 @@ def test_the_shortest_timeouts_have_deadlines_in_the_future(timeout: float) -> N
 
 
 @pytest.mark.parametrize("timeout", [0.005, 1e-12, 0])
-def test_a_free_permit_is_granted_however_short_the_timeout(timeout: float) -> None:
-    log = Log()
-    client = log.open()
+def test_a_free_permit_is_granted_however_short_the_timeout(timeout: float, client: Client) -> None:
     assert client.call(client.create(Semaphore, 1), "acquire", timeout=timeout) is True
     assert client.call(client.create(Lock), "acquire", timeout=timeout) is True
 
 
-def test_time_never_goes_back() -> None:
-    log = Log()
+def test_time_never_goes_back(log: Log) -> None:
     lock, client = held(log), log.open()
     register = client.create(Register)
     before = client.call(register, "draw")[0]
@@ -121,8 +110,7 @@ def test_time_never_goes_back() -> None:
     assert log.applied.time_ns == SECOND_NS
 
 
-def test_timers_of_woken_calls_do_not_accumulate() -> None:
-    log = Log()
+def test_timers_of_woken_calls_do_not_accumulate(log: Log) -> None:
     holder, client = log.open(), log.open()
     lock = holder.create(Lock)
     for _ in range(300):
@@ -133,9 +121,7 @@ def test_timers_of_woken_calls_do_not_accumulate() -> None:
     assert len(log.machines[0].state.timers) < 100
 
 
-def test_now_and_random_are_the_same_on_every_replica_and_differ_between_calls() -> None:
-    log = Log()
-    client = log.open()
+def test_now_and_random_are_the_same_on_every_replica_and_differ_between_calls(client: Client) -> None:
     register = client.create(Register)
     drawn = [client.call(register, "draw") for _ in range(3)]
     assert [now for now, _, _ in drawn] == [1.000003, 1.000004, 1.000005]

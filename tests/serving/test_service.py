@@ -33,13 +33,25 @@ def expired(client: Client, seq: int) -> bool:
     return isinstance(ending, Reply) and ending.outcome.name == "REFUSED" and refused(ending) == "SessionExpired"
 
 
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+@pytest.fixture
+def client(cluster: Cluster) -> Client:
+    return cluster.client()
+
+
+@pytest.fixture
+def counter(client: Client) -> int:
+    return client.create(Counter)
+
+
 # Batches.
 
 
-def test_commands_that_arrive_together_share_a_slot() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_commands_that_arrive_together_share_a_slot(cluster: Cluster, client: Client, counter: int) -> None:
     before = cluster.leader.executor.next_slot
     seqs = [client.submit(calling(counter, "increment")) for _ in range(100)]
     cluster.settle()
@@ -47,8 +59,7 @@ def test_commands_that_arrive_together_share_a_slot() -> None:
     assert cluster.leader.executor.next_slot == before + 1
 
 
-def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_flight() -> None:
-    cluster = Cluster()
+def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_flight(cluster: Cluster) -> None:
     client, service = cluster.client(), cluster.leader.service
     command, at_once = encode_message(calling(client.create(Counter), "increment")), []
     for seq in (100, 101):
@@ -239,8 +250,7 @@ def test_large_read_results_are_made_one_at_a_time(monkeypatch: pytest.MonkeyPat
     assert service.readings.is_full() is False
 
 
-def test_a_slow_client_does_not_delay_others() -> None:
-    cluster = Cluster()
+def test_a_slow_client_does_not_delay_others(cluster: Cluster) -> None:
     slow, other = cluster.client(), cluster.client()
     counter = slow.create(Counter)
     service = cluster.leader.service
@@ -276,8 +286,7 @@ def test_results_of_a_disconnected_client_are_dropped(
 # Replies.
 
 
-def test_a_resent_request_is_not_proposed_again() -> None:
-    cluster = Cluster()
+def test_a_resent_request_is_not_proposed_again(cluster: Cluster) -> None:
     client, gateway = cluster.client(), Member(Role.GATEWAY, 0, 5)
     service = cluster.leader.service
     lock = client.create(Lock)
@@ -297,9 +306,7 @@ def test_a_resent_request_is_not_proposed_again() -> None:
     assert client.result(parked) is True
 
 
-def test_every_sender_of_a_request_is_answered_once() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_every_sender_of_a_request_is_answered_once(cluster: Cluster, client: Client) -> None:
     service = cluster.leader.service
     counter = client.create(Counter)
     askers = [Member(Role.GATEWAY, index, 5) for index in range(3)]
@@ -317,19 +324,14 @@ def test_every_sender_of_a_request_is_answered_once() -> None:
     assert service._routes == {}
 
 
-def test_followers_redirect_clients_to_the_leader() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_followers_redirect_clients_to_the_leader(cluster: Cluster, client: Client) -> None:
     leader = cluster.leader
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     follower.service.receive_client(client.me, Request(entry_of(client, 5)), cluster.now_s)
     assert follower.service.to_clients == [(client.me, NotLeader(leader.me.index, True))]
 
 
-def test_routes_are_dropped_with_the_answer() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_routes_are_dropped_with_the_answer(cluster: Cluster, client: Client, counter: int) -> None:
     for _ in range(20):
         client.call(counter, "increment")
         client.read(counter, "getvalue")
@@ -354,10 +356,7 @@ def test_a_leader_that_steps_down_forgets_the_commands_that_it_has_not_proposed(
 # Changes of leadership.
 
 
-def test_a_call_executes_once_across_a_change_of_leader() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_a_call_executes_once_across_a_change_of_leader(cluster: Cluster, client: Client, counter: int) -> None:
     old = cluster.leader
     old.is_stuck = True  # It decides, and is lost before it answers.
     seq = client.submit(calling(counter, "increment"))
@@ -369,8 +368,7 @@ def test_a_call_executes_once_across_a_change_of_leader() -> None:
     assert client.read(counter, "getvalue") == 1
 
 
-def test_a_waiting_call_keeps_its_place_across_a_change_of_leader() -> None:
-    cluster = Cluster()
+def test_a_waiting_call_keeps_its_place_across_a_change_of_leader(cluster: Cluster) -> None:
     holder, first, second = cluster.client(), cluster.client(), cluster.client()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -387,9 +385,7 @@ def test_a_waiting_call_keeps_its_place_across_a_change_of_leader() -> None:
     assert second.result(waiting[second]) is True
 
 
-def test_a_replica_that_restarts_empty_catches_up_and_does_not_take_over() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_a_replica_that_restarts_empty_catches_up_and_does_not_take_over(cluster: Cluster, client: Client) -> None:
     counter = client.create(Counter)
     cluster.kill(0)
     cluster.run(3.0)
@@ -405,10 +401,7 @@ def test_a_replica_that_restarts_empty_catches_up_and_does_not_take_over() -> No
     assert client.read(counter, "getvalue") == 20
 
 
-def test_calls_wait_while_the_acceptors_have_no_majority() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_calls_wait_while_the_acceptors_have_no_majority(cluster: Cluster, client: Client, counter: int) -> None:
     isolate_acceptors(cluster)
     write = client.submit(calling(counter, "increment"))
     read = client.submit(calling(counter, "getvalue"), readonly=True)
@@ -423,8 +416,7 @@ def test_calls_wait_while_the_acceptors_have_no_majority() -> None:
 # Reads.
 
 
-def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads() -> None:
-    cluster = Cluster()
+def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads(cluster: Cluster) -> None:
     client, other = cluster.client(), cluster.client()
     counter = client.create(Counter)
     old = cluster.leader
@@ -448,10 +440,7 @@ def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads() -> None:
     assert client.read(counter, "getvalue") == 1
 
 
-def test_reads_see_all_answered_writes() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_reads_see_all_answered_writes(cluster: Cluster, client: Client, counter: int) -> None:
     for value in range(1, 6):
         assert client.call(counter, "increment") == value
         assert client.read(counter, "getvalue") == value
@@ -460,10 +449,7 @@ def test_reads_see_all_answered_writes() -> None:
     assert client.read(counter, "getvalue") == 5
 
 
-def test_reads_use_no_slot() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_reads_use_no_slot(cluster: Cluster, client: Client, counter: int) -> None:
     cluster.run(1.0)
     before = cluster.leader.executor.next_slot
     for _ in range(5):
@@ -471,10 +457,7 @@ def test_reads_use_no_slot() -> None:
     assert cluster.leader.executor.next_slot == before
 
 
-def test_a_read_is_answered_by_the_next_leader() -> None:
-    cluster = Cluster()
-    client = cluster.client()
-    counter = client.create(Counter)
+def test_a_read_is_answered_by_the_next_leader(cluster: Cluster, client: Client, counter: int) -> None:
     old = cluster.leader
     cluster.cut.update({frozenset((old.me, acceptor)) for acceptor in cluster.acceptors})
     seq = client.submit(calling(counter, "getvalue"), readonly=True)
@@ -505,9 +488,7 @@ class Turns:
         self.turn = None
 
 
-def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_unpicklable_state_is_reported_until_it_is_repaired(cluster: Cluster, client: Client) -> None:
     turns = client.create(Turns)
 
     def told() -> set[str]:
@@ -523,9 +504,8 @@ def test_unpicklable_state_is_reported_until_it_is_repaired() -> None:
     assert told() == {""}
 
 
-def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record() -> None:
+def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record(cluster: Cluster) -> None:
     """A follower's may have its cause on that follower's node, so the leader tries a snapshot first."""
-    cluster = Cluster()
     fault = FaultRecord((1,), "__getstate__", "raised", kind=FaultKind.PICKLING)
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
     state = cluster.leader.service.state
@@ -556,9 +536,7 @@ class Watch:
         return None
 
 
-def test_reads_get_the_current_time_without_any_writes() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_reads_get_the_current_time_without_any_writes(cluster: Cluster, client: Client) -> None:
     lock, watch = client.create(Lock), client.create(Watch)
     client.call(lock, "acquire")
     for _ in range(3):
@@ -568,9 +546,7 @@ def test_reads_get_the_current_time_without_any_writes() -> None:
     assert holder.for_s == pytest.approx(36.0)
 
 
-def test_time_continues_under_the_next_leader() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_time_continues_under_the_next_leader(cluster: Cluster, client: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
     began_s = cluster.now_s
@@ -605,9 +581,7 @@ def test_time_never_goes_back_unless_it_is_wall_time_and_the_next_leaders_clock_
     assert (wall == sorted(wall)) == (skew_s < 1)
 
 
-def test_only_reads_that_use_the_time_add_a_slot() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_only_reads_that_use_the_time_add_a_slot(cluster: Cluster, client: Client) -> None:
     watch = client.create(Watch)
     learner = cluster.leader.service.replica.learner
     empty = []
@@ -640,9 +614,7 @@ def test_reads_add_no_slot_to_a_full_log() -> None:
     assert [read in client.ended for read in reads] == [False, True]
 
 
-def test_waits_time_out_in_an_idle_ensemble() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_waits_time_out_in_an_idle_ensemble(cluster: Cluster, client: Client) -> None:
     semaphore = client.create(Semaphore, 0)
     started_s = cluster.now_s
     seqs = [client.submit(calling(semaphore, "acquire", timeout=timeout)) for timeout in (1e-12, 0.5)]
@@ -655,9 +627,7 @@ def test_waits_time_out_in_an_idle_ensemble() -> None:
     assert [client.result(seq) for seq in seqs] == [False, False]
 
 
-def test_a_wait_times_out_under_the_next_leader() -> None:
-    cluster = Cluster()
-    client = cluster.client()
+def test_a_wait_times_out_under_the_next_leader(cluster: Cluster, client: Client) -> None:
     semaphore = client.create(Semaphore, 0)
     seq = client.submit(calling(semaphore, "acquire", timeout=2.0))
     cluster.settle()
@@ -694,10 +664,8 @@ def test_a_session_that_is_never_used_expires_after_its_lease() -> None:
     assert cluster.leader.service.n_sessions == 0
 
 
-def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases() -> None:
+def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases(cluster: Cluster, client: Client) -> None:
     """Its successor may have ended the session by then."""
-    cluster = Cluster()
-    client = cluster.client()
     keep_alive = KeepAlive(client.session.id or 0, 1)
     service = cluster.leader.service
 
@@ -725,10 +693,8 @@ def test_a_new_leader_restarts_all_leases() -> None:
 
 
 @pytest.mark.parametrize("role", [Role.CLIENT, Role.GATEWAY])
-def test_reads_renew_the_lease_unless_a_gateway_sends_them(role: Role) -> None:
+def test_reads_renew_the_lease_unless_a_gateway_sends_them(role: Role, cluster: Cluster, client: Client) -> None:
     """Ray may run calls of a dead process."""
-    cluster = Cluster()
-    client = cluster.client()
     counter = client.create(Counter)
     assert client.session.id is not None
     service = cluster.leader.service
@@ -756,8 +722,7 @@ def test_a_pause_of_the_leader_does_not_expire_sessions() -> None:
 
 
 @pytest.mark.parametrize("kind", [Role.CLIENT, Role.GATEWAY])
-def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role) -> None:
-    cluster = Cluster()
+def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role, cluster: Cluster) -> None:
     newcomer = Member(kind, 9, 9)
     service = cluster.leader.service
     service.connected(newcomer, cluster.now_s)
@@ -772,9 +737,8 @@ def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role
     assert newcomer not in service._clients
 
 
-def test_gateways_can_probe_the_leader() -> None:
+def test_gateways_can_probe_the_leader(cluster: Cluster) -> None:
     """A gateway has no session, and calls that are parked with an idle leader hear nothing for hours."""
-    cluster = Cluster()
     service = cluster.leader.service
     gateway = Member(Role.GATEWAY, 3, 9)
     service.to_clients.clear()

@@ -11,7 +11,7 @@ from concoord_ray.paxos.messages import BOTTOM, P1b, Ping, Pong
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import Cancel, CancelResult, CloseSession
 from concoord_ray.store.sessions import EndedSessions, Session
-from tests.machine.log import Log, calling, refused, result
+from tests.machine.log import Client, Log, calling, refused, result
 from tests.paxos.pieces import CONFIG, NOOP, acceptor, replica, sent, view
 from tests.sim.run import run
 from tests.sim.scenario import Kind
@@ -36,9 +36,7 @@ def test_a_leader_does_not_wait_for_a_survivor_whose_state_is_wrong() -> None:
     assert run(11, Kind.FLAKY).failure == ""
 
 
-def test_a_retry_in_an_ended_session_fails_with_outcome_unknown() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_a_retry_in_an_ended_session_fails_with_outcome_unknown(log: Log, client: Client, other: Client) -> None:
     counter = client.create(Counter)
     increment = calling(counter, "increment")
     client.send(increment)  # Executed, and the reply is lost with the leader.
@@ -51,8 +49,7 @@ def test_a_retry_in_an_ended_session_fails_with_outcome_unknown() -> None:
     assert result(other.read(counter, "getvalue")) == 1
 
 
-def test_a_retry_of_an_acknowledged_call_in_an_ended_session_fails_with_outcome_unknown() -> None:
-    log = Log()
+def test_a_retry_of_an_acknowledged_call_in_an_ended_session_fails_with_outcome_unknown(log: Log) -> None:
     client = log.open()
     counter = client.create(Counter)
     client.send(calling(counter, "increment"))
@@ -62,8 +59,7 @@ def test_a_retry_of_an_acknowledged_call_in_an_ended_session_fails_with_outcome_
     assert refused(reply) == "OutcomeUnknown"
 
 
-def test_a_waiting_call_of_an_ended_session_fails_with_session_expired() -> None:
-    log = Log()
+def test_a_waiting_call_of_an_ended_session_fails_with_session_expired(log: Log) -> None:
     holder, waiter = log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
@@ -106,9 +102,7 @@ def test_a_read_asks_an_acceptor_again_that_answered_before_its_promise() -> Non
     assert one.confirmed_nonce == nonce
 
 
-def test_a_timeout_after_the_grant_does_not_release_the_lock() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_a_timeout_after_the_grant_does_not_release_the_lock(client: Client, other: Client) -> None:
     lock = client.create(Lock)
     token = client.call(lock, "acquire_fenced")
     granted = client.seq

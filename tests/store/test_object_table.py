@@ -35,7 +35,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.store.object_table import raised, value
-from tests.machine.log import Handle, Log, calling, creation, error, no_handles, refused, result
+from tests.machine.log import Client, Handle, Log, calling, creation, error, no_handles, refused, result
 from tests.machine.restored import RestoredLog
 from tests.machine.samples import Blocker, Huge, Register
 
@@ -47,9 +47,7 @@ def read(log: Log, command: Command) -> Any:
 # Names and ids.
 
 
-def test_an_object_is_found_by_its_name_until_it_is_deleted() -> None:
-    log = Log()
-    client = log.open()
+def test_an_object_is_found_by_its_name_until_it_is_deleted(log: Log, client: Client) -> None:
     counter = client.create(Counter, 5, name="hits")
     found = result(read(log, Lookup("hits")))
     assert found == ObjectInfo(counter, "hits", "Counter", method_flags(Counter), about=found.about)
@@ -58,9 +56,7 @@ def test_an_object_is_found_by_its_name_until_it_is_deleted() -> None:
     assert client.create(Counter, name="hits") > counter
 
 
-def test_names_are_unique() -> None:
-    log = Log()
-    client = log.open()
+def test_names_are_unique(client: Client) -> None:
     counter = client.create(Counter, 5, name="hits")
     assert refused(client.ask(creation(Counter, name="hits"))) == "ObjectExists"
     info = result(client.ask(creation(Counter, 99, name="hits", get_if_exists=True)))
@@ -68,9 +64,7 @@ def test_names_are_unique() -> None:
     assert client.call(counter, "increment") == 6
 
 
-def test_get_if_exists_finds_other_versions_of_a_class_but_no_other_class() -> None:
-    log = Log()
-    client = log.open()
+def test_get_if_exists_finds_other_versions_of_a_class_but_no_other_class(client: Client) -> None:
     client.create(Counter, 5, name="hits")
 
     def ask(origin: str) -> Reply:
@@ -88,9 +82,7 @@ def test_get_if_exists_finds_other_versions_of_a_class_but_no_other_class() -> N
     assert result(ask(f"{module}.Lock")).class_name == "Lock"
 
 
-def test_named_objects_are_listed_in_the_order_of_their_creation() -> None:
-    log = Log()
-    client = log.open()
+def test_named_objects_are_listed_in_the_order_of_their_creation(log: Log, client: Client) -> None:
     first = client.create(Counter, name="b")
     client.create(Counter, name="a")
     client.create(Counter)
@@ -115,9 +107,7 @@ def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeyp
     assert [int(name) for _, name in list_all(read_page, ListObjects())] == [0, 1, 2, 4, 8, 12, 16]
 
 
-def test_object_ids_are_never_reused() -> None:
-    log = Log()
-    client = log.open()
+def test_object_ids_are_never_reused(client: Client) -> None:
     seen = set()
     for _ in range(3):
         one = client.create(Counter)
@@ -127,34 +117,26 @@ def test_object_ids_are_never_reused() -> None:
     assert len(seen) == 3
 
 
-def test_a_constructor_that_raises_leaves_no_object() -> None:
-    log = Log()
-    client = log.open()
+def test_a_constructor_that_raises_leaves_no_object(log: Log, client: Client) -> None:
     raised = error(client.ask(creation(Register, "fail", name="r")))
     assert type(raised) is ValueError
     assert refused(read(log, Lookup("r"))) == "NoSuchObject"
     client.create(Register, name="r")
 
 
-def test_a_constructor_cannot_wait() -> None:
-    log = Log()
-    client = log.open()
+def test_a_constructor_cannot_wait(log: Log, client: Client) -> None:
     reply = client.ask(creation(Blocker, wait=True, name="b"))
     assert type(error(reply)) is RuntimeError
     assert refused(read(log, Lookup("b"))) == "NoSuchObject"
     assert log.machines[0].state.sessions[client.session].parked == {}
 
 
-def test_undecodable_classes_raise_an_error() -> None:
-    log = Log()
-    client = log.open()
+def test_undecodable_classes_raise_an_error(client: Client) -> None:
     assert error(client.ask(Create("x", False, b"id", "X", b"no pickle", {}, b"", "main"))).args
     client.create(Counter, name="x")
 
 
-def test_a_class_is_dropped_with_its_last_object() -> None:
-    log = Log()
-    client = log.open()
+def test_a_class_is_dropped_with_its_last_object(log: Log, client: Client) -> None:
     one, other = client.create(Counter), client.create(Counter)
     table = log.machines[0].objects
     client.send(Delete(one))
@@ -166,9 +148,7 @@ def test_a_class_is_dropped_with_its_last_object() -> None:
 # Arguments.
 
 
-def test_handles_among_the_arguments_become_the_objects_themselves() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_handles_among_the_arguments_become_the_objects_themselves(client: Client, other: Client) -> None:
     lock = client.create(Lock)
     one, two = client.create(Blocker, Handle(lock)), client.create(Blocker, Handle(lock))
     client.call(one, "acquire")
@@ -177,16 +157,12 @@ def test_handles_among_the_arguments_become_the_objects_themselves() -> None:
     assert [r.session for r in client.send(calling(lock, "release"))] == [other.session, client.session]
 
 
-def test_handles_of_missing_or_foreign_objects_raise_an_error() -> None:
-    log = Log()
-    client = log.open()
+def test_handles_of_missing_or_foreign_objects_raise_an_error(client: Client) -> None:
     assert type(error(client.ask(creation(Blocker, Handle(77))))).__name__ == "NoSuchObject"
     assert type(error(client.ask(creation(Blocker, Handle(1, "elsewhere"))))) is ValueError
 
 
-def test_undecodable_arguments_raise_an_error() -> None:
-    log = Log()
-    client = log.open()
+def test_undecodable_arguments_raise_an_error(client: Client) -> None:
     register = client.create(Register)
     reply = client.ask(Call(register, "append", "main", b"\x80nonsense"))
     assert reply.outcome.name == "RAISED"
@@ -211,9 +187,7 @@ def test_plain_arguments_keep_their_type_and_value(given: Any) -> None:
         assert repr(decoded) == repr((args, kwargs))
 
 
-def test_methods_know_the_session_and_owner_of_their_call() -> None:
-    log = Log()
-    client = log.open()
+def test_methods_know_the_session_and_owner_of_their_call(client: Client) -> None:
     register = client.create(Register)
     assert client.call(register, "who", owner="thread 7") == (client.session, "thread 7")
 
@@ -236,8 +210,7 @@ class TakesCommand:
 
 
 @pytest.mark.parametrize("method", ["first", "between", "last", "guarded"])
-def test_positional_arguments_skip_the_command_parameter(method: str) -> None:
-    client = Log().open()
+def test_positional_arguments_skip_the_command_parameter(method: str, client: Client) -> None:
     told = client.create(TakesCommand)
     assert client.call(told, method, 1, 2) == (True, 1, 2)
 
@@ -262,9 +235,7 @@ def test_decimal_settings_of_a_call_end_with_it() -> None:
     assert client.call(third, "tell") == "0." + 28 * "3"
 
 
-def test_changes_made_before_an_exception_stay() -> None:
-    log = Log()
-    client = log.open()
+def test_changes_made_before_an_exception_stay(client: Client) -> None:
     register = client.create(Register)
     raised = error(client.ask(calling(register, "append_and_raise", "x")))
     assert type(raised) is KeyError
@@ -283,26 +254,20 @@ def test_changes_made_before_an_exception_stay() -> None:
         ("raise_surrogate", "ValueError"),
     ],
 )
-def test_failing_methods_do_not_stop_the_log(method: str, name: str) -> None:
-    log = Log()
-    client = log.open()
+def test_failing_methods_do_not_stop_the_log(method: str, name: str, client: Client) -> None:
     register = client.create(Register)
     assert type(error(client.ask(calling(register, method)))).__name__ == name
     assert client.call(register, "append", "after") == 1
 
 
 @pytest.mark.parametrize("text", ["plain", "\ud800", "a file called \udcff"])
-def test_any_text_can_be_returned(text: str) -> None:
-    log = Log()
-    client = log.open()
+def test_any_text_can_be_returned(text: str, client: Client) -> None:
     register = client.create(Register)
     assert client.call(register, "echo", text) == text
 
 
 @pytest.mark.parametrize("number", [0, 2**63 - 1, 2**63, 2**64, -(2**63), -(2**63) - 1, 10**40, float("-inf"), True])
-def test_any_number_can_be_returned(number: float) -> None:
-    log = Log()
-    client = log.open()
+def test_any_number_can_be_returned(number: float, client: Client) -> None:
     register = client.create(Register)
     returned = client.call(register, "echo", number)
     assert returned == number
@@ -349,9 +314,7 @@ def test_blocking_methods_with_mistakes_raise_an_error_and_do_not_wait(method: s
     assert result(client.read(blocker, "describe")) == "<DLock unlocked> <DSemaphore count=1>"
 
 
-def test_a_call_that_wakes_itself_is_answered_once() -> None:
-    log = Log()
-    client = log.open()
+def test_a_call_that_wakes_itself_is_answered_once(log: Log, client: Client) -> None:
     blocker = client.create(Blocker)
     once = client.entry(calling(blocker, "wake_myself"))
     (reply,) = log.decide(once)
@@ -361,10 +324,8 @@ def test_a_call_that_wakes_itself_is_answered_once() -> None:
 
 @pytest.mark.parametrize("state", ["free", "taken"])
 @pytest.mark.parametrize("method", ["acquire_in_read", "release_in_read", "take_permit_in_read", "put_permit_in_read"])
-def test_reads_cannot_acquire_or_release(method: str, state: str) -> None:
+def test_reads_cannot_acquire_or_release(method: str, state: str, log: Log, client: Client) -> None:
     """A read runs on one replica alone, so its changes would be nowhere else."""
-    log = Log()
-    client = log.open()
     blocker = client.create(Blocker)
     client.call(blocker, "put_permit")
     if state == "taken":
@@ -379,18 +340,14 @@ def test_reads_cannot_acquire_or_release(method: str, state: str) -> None:
     assert len(held) == (2 if state == "taken" else 0)
 
 
-def test_only_readonly_methods_can_be_read() -> None:
-    log = Log()
-    client = log.open()
+def test_only_readonly_methods_can_be_read(log: Log, client: Client) -> None:
     counter = client.create(Counter)
     assert refused(client.read(counter, "increment")) == "ProtocolViolation"
     assert result(client.read(counter, "getvalue")) == 0
     assert refused(read(log, Delete(counter))) == "ProtocolViolation"
 
 
-def test_reads_of_missing_objects_or_methods_fail() -> None:
-    log = Log()
-    client = log.open()
+def test_reads_of_missing_objects_or_methods_fail(client: Client) -> None:
     counter = client.create(Counter)
     assert refused(client.read(77, "getvalue")) == "NoSuchObject"
     assert type(error(client.read(counter, "nope"))) is AttributeError
@@ -464,9 +421,7 @@ def test_a_reconstructed_object_keeps_only_its_id_and_name() -> None:
     assert result(client.ask(creation(Counter, name="hits", get_if_exists=True))).object_id == counter
 
 
-def test_calls_that_wait_in_a_reconstructed_object_fail() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_calls_that_wait_in_a_reconstructed_object_fail(client: Client, other: Client) -> None:
     semaphore = client.create(Semaphore, 0)
     seq = other.park(semaphore, "acquire")
     replies = client.send(construct_again(semaphore, 1))
@@ -475,17 +430,13 @@ def test_calls_that_wait_in_a_reconstructed_object_fail() -> None:
     assert client.call(semaphore, "acquire") is True
 
 
-def test_a_reconstruction_that_raises_keeps_the_old_object() -> None:
-    log = Log()
-    client = log.open()
+def test_a_reconstruction_that_raises_keeps_the_old_object(client: Client) -> None:
     gate = client.create(Gate, Handle(client.create(Counter, 1)))
     assert type(error(client.ask(construct_again(gate, None)))) is ValueError
     assert client.call(gate, "enter") == "in"
 
 
-def test_a_reconstruction_that_waits_keeps_the_old_object() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other: Client) -> None:
     blocker = client.create(Blocker)
     seq = other.park(blocker, "take_permit")
     assert type(error(client.ask(construct_again(blocker, wait=True)))) is RuntimeError
@@ -493,17 +444,13 @@ def test_a_reconstruction_that_waits_keeps_the_old_object() -> None:
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == [True]
 
 
-def test_a_missing_object_cannot_be_reconstructed() -> None:
-    log = Log()
-    client = log.open()
+def test_a_missing_object_cannot_be_reconstructed(client: Client) -> None:
     counter = client.create(Counter)
     client.send(Delete(counter))
     assert refused(client.ask(construct_again(counter))) == "NoSuchObject"
 
 
-def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments(client: Client, other: Client) -> None:
     first, second = client.create(Counter), client.create(Counter)
     gate = client.create(Gate, Handle(first))
     client.ask(construct_again(gate, Handle(second)))
@@ -512,9 +459,7 @@ def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments() -> None:
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == ["in"]
 
 
-def test_the_class_of_a_reconstructed_object_is_dropped_with_it() -> None:
-    log = Log()
-    client = log.open()
+def test_the_class_of_a_reconstructed_object_is_dropped_with_it(log: Log, client: Client) -> None:
     counter = client.create(Counter)
     client.ask(construct_again(counter, 3))
     client.send(Delete(counter))
@@ -537,9 +482,7 @@ class Shelf:
         return others[0]
 
 
-def test_a_replicated_object_in_a_result_becomes_a_handle() -> None:
-    log = Log()
-    client = log.open()
+def test_a_replicated_object_in_a_result_becomes_a_handle(log: Log, client: Client) -> None:
     shelf, counter, queue = client.create(Shelf), client.create(Counter), client.create(Queue)
 
     def returned(reply: Reply) -> Any:

@@ -36,8 +36,7 @@ def woken(replies: list[Reply]) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("cleanly", [True, False])
-def test_locks_of_an_ended_session_go_to_the_first_waiter(cleanly: bool) -> None:
-    log = Log()
+def test_locks_of_an_ended_session_go_to_the_first_waiter(cleanly: bool, log: Log) -> None:
     dead, first, second = log.open(), log.open(), log.open()
     lock = dead.create(Lock)
     dead.call(lock, "acquire")
@@ -49,9 +48,8 @@ def test_locks_of_an_ended_session_go_to_the_first_waiter(cleanly: bool) -> None
     assert log.applied.ended == [dead.session]
 
 
-def test_an_expired_session_is_not_granted_a_lock_that_it_waits_for() -> None:
+def test_an_expired_session_is_not_granted_a_lock_that_it_waits_for(log: Log) -> None:
     """The session waits for a lock that it holds itself."""
-    log = Log()
     dead, other = log.open(), log.open()
     lock = dead.create(Lock)
     dead.call(lock, "acquire")
@@ -63,8 +61,7 @@ def test_an_expired_session_is_not_granted_a_lock_that_it_waits_for() -> None:
     assert result(replies[1]) is True
 
 
-def test_sessions_that_end_in_one_batch_leave_no_lock_held() -> None:
-    log = Log()
+def test_sessions_that_end_in_one_batch_leave_no_lock_held(log: Log) -> None:
     first, second, last = log.open(), log.open(), log.open()
     lock = last.create(Lock)
     first.call(lock, "acquire")
@@ -74,8 +71,7 @@ def test_sessions_that_end_in_one_batch_leave_no_lock_held() -> None:
     assert woken(log.decide(*ends))[-1] == (last.session, waiting)
 
 
-def test_all_parked_calls_of_an_expired_session_are_answered() -> None:
-    log = Log()
+def test_all_parked_calls_of_an_expired_session_are_answered(log: Log) -> None:
     dead = log.open()
     locks = [dead.create(Blocker) for _ in range(3)]
     parked = [dead.park(lock, "take_permit") for lock in locks]
@@ -112,8 +108,7 @@ def test_waiting_callers_of_an_expired_session_learn_whether_their_methods_had_b
         assert told in decode_refusal(reply.payload).message
 
 
-def test_an_expired_session_executes_nothing() -> None:
-    log = Log()
+def test_an_expired_session_executes_nothing(log: Log) -> None:
     dead, other = log.open(), log.open()
     counter = dead.create(Counter)
     expire(log, dead.session)
@@ -122,9 +117,7 @@ def test_an_expired_session_executes_nothing() -> None:
     assert result(other.read(counter, "getvalue")) == 0
 
 
-def test_an_expiry_is_void_if_the_session_was_active_since() -> None:
-    log = Log()
-    client = log.open()
+def test_an_expiry_is_void_if_the_session_was_active_since(log: Log, client: Client) -> None:
     counter = client.create(Counter)
     seen = log.machines[0].next_slot - 1
     client.call(counter, "increment")
@@ -133,9 +126,7 @@ def test_an_expiry_is_void_if_the_session_was_active_since() -> None:
     assert client.call(counter, "increment") == 2
 
 
-def test_a_session_expires_once() -> None:
-    log = Log()
-    client = log.open()
+def test_a_session_expires_once(log: Log, client: Client) -> None:
     expire(log, client.session)
     assert expire(log, client.session) == []
     assert log.applied.ended == []
@@ -154,8 +145,7 @@ def test_an_expired_session_gives_back_only_the_permits_it_still_holds(taken: in
     assert result(other.read(semaphore, "describe")) == "<DSemaphore count=3>"
 
 
-def test_an_expired_session_does_not_free_a_lock_that_it_had_released() -> None:
-    log = Log()
+def test_an_expired_session_does_not_free_a_lock_that_it_had_released(log: Log) -> None:
     dead, other = log.open(), log.open()
     lock = dead.create(Lock)
     dead.call(lock, "acquire")
@@ -165,9 +155,7 @@ def test_an_expired_session_does_not_free_a_lock_that_it_had_released() -> None:
     assert result(other.read(lock, "locked")) is True
 
 
-def test_close_session_is_answered() -> None:
-    log = Log()
-    client = log.open()
+def test_close_session_is_answered(client: Client) -> None:
     (reply,) = client.send(CloseSession())
     assert result(reply) is None
 
@@ -175,9 +163,7 @@ def test_close_session_is_answered() -> None:
 # Deletion.
 
 
-def test_calls_that_wait_in_a_deleted_object_fail() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_calls_that_wait_in_a_deleted_object_fail(client: Client, other: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
     parked = other.park(lock, "acquire")
@@ -188,9 +174,7 @@ def test_calls_that_wait_in_a_deleted_object_fail() -> None:
     assert refused(client.ask(Delete(lock))) == "NoSuchObject"
 
 
-def test_a_wait_for_a_deleted_object_does_not_time_out_later() -> None:
-    log = Log()
-    client, other = log.open(), log.open()
+def test_a_wait_for_a_deleted_object_does_not_time_out_later(log: Log, client: Client, other: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
     other.park(lock, "acquire", timeout=1.0)
@@ -198,8 +182,7 @@ def test_a_wait_for_a_deleted_object_does_not_time_out_later() -> None:
     assert log.pass_time(5.0) == []
 
 
-def test_a_lock_that_was_taken_through_a_deleted_object_is_still_released() -> None:
-    log = Log()
+def test_a_lock_that_was_taken_through_a_deleted_object_is_still_released(log: Log) -> None:
     dead, other = log.open(), log.open()
     lock = dead.create(Lock)
     door = dead.create(Blocker, Handle(lock))
@@ -226,8 +209,7 @@ def exists(log: Log, *objects: int) -> list[bool]:
     return [asking.ask(calling(each, "getvalue")).outcome is not Outcome.REFUSED for each in objects]
 
 
-def test_unnamed_objects_are_deleted_with_the_session_that_keeps_them() -> None:
-    log = Log()
+def test_unnamed_objects_are_deleted_with_the_session_that_keeps_them(log: Log) -> None:
     creator, killed = log.open(), log.open()
     first, second = unnamed(creator), unnamed(killed)
     named = result(creator.ask(creation(Counter, name="hits"))).object_id
@@ -237,8 +219,7 @@ def test_unnamed_objects_are_deleted_with_the_session_that_keeps_them() -> None:
     assert exists(log, second, named) == [False, True]
 
 
-def test_a_new_session_can_take_over_the_objects_of_an_expired_one() -> None:
-    log = Log()
+def test_a_new_session_can_take_over_the_objects_of_an_expired_one(log: Log) -> None:
     paused = log.open()
     counter = unnamed(paused)
     log.decide(Entry(0, 0, (), encode_message(ExpireSession(paused.session, NO_SLOT_AFTER - 1))))
@@ -249,8 +230,7 @@ def test_a_new_session_can_take_over_the_objects_of_an_expired_one() -> None:
     assert exists(log, counter) == [False]
 
 
-def test_unnamed_objects_are_deleted_with_their_last_handle() -> None:
-    log = Log()
+def test_unnamed_objects_are_deleted_with_their_last_handle(log: Log) -> None:
     creator, other = log.open(), log.open()
     counter = unnamed(creator)
     for number in (1, 2):
@@ -263,8 +243,7 @@ def test_unnamed_objects_are_deleted_with_their_last_handle() -> None:
     assert exists(log, counter) == [False]
 
 
-def test_objects_under_way_to_another_process_survive_the_end_of_their_giver() -> None:
-    log = Log()
+def test_objects_under_way_to_another_process_survive_the_end_of_their_giver(log: Log) -> None:
     giver, receiver = log.open(), log.open()
     given, received = unnamed(giver), unnamed(giver)
     keep(log, giver.session, Keeping.GIVES, HandleRef(given), HandleRef(received))
@@ -277,8 +256,7 @@ def test_objects_under_way_to_another_process_survive_the_end_of_their_giver() -
     assert not log.machines[0].state.keepers
 
 
-def test_objects_kept_for_good_are_not_deleted_with_their_handles() -> None:
-    log = Log()
+def test_objects_kept_for_good_are_not_deleted_with_their_handles(log: Log) -> None:
     creator = log.open()
     counter = unnamed(creator)
     keep(log, creator.session, Keeping.FOR_GOOD, HandleRef(counter))
@@ -287,8 +265,7 @@ def test_objects_kept_for_good_are_not_deleted_with_their_handles() -> None:
     assert exists(log, counter) == [True]
 
 
-def test_calls_that_wait_in_an_object_fail_when_its_last_handle_goes() -> None:
-    log = Log()
+def test_calls_that_wait_in_an_object_fail_when_its_last_handle_goes(log: Log) -> None:
     creator, other = log.open(), log.open()
     lock = result(creator.ask(creation(Lock))).object_id
     creator.call(lock, "acquire")
