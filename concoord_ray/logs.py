@@ -78,7 +78,7 @@ _decode = msgspec.json.Decoder(Line).decode
 
 
 class LogPosition(NamedTuple):
-    """How far a reader has got in the log of a process."""
+    """A reader's position in the log of a process."""
 
     #: A random id of the logging process. A restarted member gets a new id, because it counts ``lines`` from 0 again.
     process: int = 0

@@ -42,7 +42,7 @@ from concoord_ray.runtime.methods import functions, guard_of, static
 
 logger = logging.getLogger(__name__)
 
-#: What ``check`` does: "refuse" raises for definite errors and warns of possible ones, "warn" warns of both, and
+#: The modes of ``check``: "refuse" raises for definite errors and warns of possible ones, "warn" warns of both, and
 #: "ignore" skips the check.
 Determinism = Literal["refuse", "warn", "ignore"]
 

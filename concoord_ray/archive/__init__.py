@@ -34,8 +34,8 @@ The rules:
 
 1. ``upload_policy`` is pure, and decides what the leader writes next; ``roles.archiver`` makes the requests in threads.
    The writer reads the replica's own log, so nothing is added to the path of a call, and any leader can go on.
-2. If a manifest's number is taken, the writer reads the end of the ``chain``. A manifest of its own run was a deposed
-   leader's, or its own whose answer was lost. A manifest of another run fences it.
+2. If a manifest's number is taken, the writer reads the end of the ``chain``. A manifest of its own run is from a
+   deposed leader, or from a write whose answer was lost. A manifest of another run fences it.
 3. A run ends by a stop-sign to its **last view**, whose leaders serve nobody. So the log fixes the final state, whoever
    leads or restarts. In an orderly end the leader then uploads that state, and writes the release.
 4. The next start restores the last manifest's state. Its claim comes last, just before the first view is decided.
@@ -44,8 +44,8 @@ Calls never wait for the archive, so it is no lease: a run that is cut off from 
 on serving. Its generation is far below its successor's, so fencing tokens still tell them apart.
 
 **Between clusters**, the pure ``ownership.next_step`` decides every start, recovery, hand-over and takeover.
-``handover.observer`` finds out what it asks for, ``handover.controller`` takes the step, and ``handover.desired_state``
-has ``init``, ``take_over`` and ``shutdown`` record a desired state and wait. An update goes like this:
+``handover.observer`` supplies the facts, and ``handover.controller`` takes the step. ``init``, ``take_over`` and
+``shutdown`` only record a ``handover.desired_state``, and wait. A hand-over goes like this:
 
 1. The new cluster gets the owner's secret through the bucket (``join_requests``), and becomes a guest. Its members
    start, wait for a first view, and are offered to the owner, whose registries its clients use meanwhile. The two Rays

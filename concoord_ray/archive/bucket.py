@@ -47,7 +47,7 @@ _AWS_VARIABLES = (
 )
 #: Matches the address at which a cloud's machine learns its role. A client asks there if it has no other credentials.
 _METADATA = re.compile(r"169\.254\.169\.254|metadata\.google\.internal")
-#: By scheme, what to do if there are no credentials.
+#: The advice for missing credentials, by the scheme of the URL.
 _LOG_IN = {
     "s3": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use a profile: AWS_PROFILE and ~/.aws are read only if "
     "boto3 is installed",
@@ -191,7 +191,7 @@ class Bucket:
             self._sync(key)
             return True
 
-        # The longest timeout would keep an owner silent for minutes. The owner rather tries again with a smaller
+        # The longest timeout would keep an owner silent for minutes. It tries again with a smaller
         # manifest.
         return self._request("write", key, create, _TIMEOUTS_S if len(data) <= _SMALL_BYTES else _LONG_TIMEOUTS_S[:2])
 

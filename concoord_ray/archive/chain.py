@@ -180,7 +180,7 @@ class Chain:
     # Writing.
 
     def append(self, manifest: Manifest, previous: Manifest | None, segment: Segment | None = None) -> ChainEnd:
-        """Try to write the manifest after ``previous``. Return the chain's end, which may be another writer's."""
+        """Try to write ``manifest`` after ``previous``. Return the chain's end, which may be another writer's."""
         whole = manifest if segment is None else replace(manifest, log=encode_segment(segment))
         is_written = self._create(whole)
         if is_written and previous is not None and self._is_whole(previous):  # Rule A6.

@@ -1,10 +1,9 @@
 """Let other clusters ask an archive's owner, through the bucket, for its secret or for a hand-over.
 
-The secret must not be readable in the bucket.
-The guest writes a fresh public key, and the owner answers with the secret, sealed to that key (HPKE, RFC 9180). By its
-request the guest proves that it has write access to the archive. That access already suffices to run code on the
-members. The answer is in the bucket too, so nobody on the network can impersonate the owner. A request names one run,
-and no later run answers it.
+The secret must not be readable in the bucket. So the guest writes a fresh public key, and the owner answers with the
+secret, encrypted to that key (HPKE, RFC 9180). The request proves that the guest has write access to the archive, which
+already suffices to run code on the members. The answer is in the bucket too, so nobody on the network can impersonate
+the owner. A request names one run, and no later run answers it.
 
 There is one object for requests and one for answers, so the owner polls with a single read. Guests that ask at the same
 time replace each other's requests, and ask again.
@@ -108,7 +107,7 @@ class JoinHandler:
     """The owner's side: reads the requests to its run."""
 
     def __init__(self, bucket: Bucket, run_id: str, secret: bytes) -> None:
-        #: The cluster that the last request has asked for a hand-over to, if it has.
+        #: The successor in the last request, if that asks for a hand-over.
         self.asked_by: Successor | None = None
         self._bucket = bucket
         self._run_id = run_id

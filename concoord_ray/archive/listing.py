@@ -14,7 +14,7 @@ from concoord_ray.thread_pool import ThreadPool
 
 #: The number of manifests that are downloaded at once.
 _AT_ONCE = 16
-#: Of the objects that the latest state needs, at most so many are named as missing.
+#: A listing names at most this many missing objects that the latest state needs.
 _MOST_MISSING = 5
 
 
@@ -23,7 +23,7 @@ class ListedSnapshot(msgspec.Struct, frozen=True):
 
     url: str
     slot: int
-    #: About when it was taken. Empty if the manifest after it is damaged or not written yet.
+    #: The approximate time at which it was taken. Empty if the manifest after it is damaged or not written yet.
     time: str
 
 

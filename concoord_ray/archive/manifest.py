@@ -111,13 +111,13 @@ class Successor(msgspec.Struct, frozen=True):
 
     #: The id of that cluster's first run (``Plan.first_run_id``).
     cluster: str
-    #: Its guest, and the replicas and registries of that. Both are empty if the cluster cannot be a guest.
+    #: Its waiting run, and that run's replicas and registries. Both are empty if the cluster cannot be a guest.
     run_id: str = ""
     members: tuple[Contact, ...] = ()
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """One manifest. The first has the number 1."""
+    """One numbered object of an archive's chain. The first has the number 1."""
 
     number: int
     kind: ManifestKind
@@ -139,7 +139,7 @@ class Manifest(msgspec.Struct, frozen=True):
     follows_gap: bool = False
     #: An encoded segment, or nothing.
     log: bytes = b""
-    #: For how long the chain's owners have been writing it, by their monotonic clocks. Release 0.1.0 did not count.
+    #: The total time that owners have spent on the chain, by their monotonic clocks. Release 0.1.0 did not count.
     age_s: float = 0.0
     #: The stretch in which the previous manifest has ended, and those that begin in this one. Release 0.1.0 wrote none.
     stretches: tuple[Stretch, ...] = ()

@@ -59,7 +59,7 @@ class OwnershipState(str, enum.Enum):
 
 
 class DesiredState(str, enum.Enum):
-    """The request of a cluster's user."""
+    """The state that a cluster's user has asked for."""
 
     #: ``init(takeover=False)``
     CALL = "call"
@@ -74,7 +74,7 @@ class DesiredState(str, enum.Enum):
 
 
 class Source(str, enum.Enum):
-    """Where the state of a claiming run comes from."""
+    """The origin of a claiming run's state."""
 
     NOTHING = "nothing"
     DISKS = "disks"
@@ -84,7 +84,7 @@ class Source(str, enum.Enum):
 
 
 class Secret(enum.Enum):
-    """Where the secret of a new run comes from."""
+    """The origin of a new run's secret."""
 
     #: From the run that it replaces, so the cluster's clients go on. For ``Source.DISKS``, from the disks.
     KEPT = enum.auto()
@@ -94,7 +94,7 @@ class Secret(enum.Enum):
 
 
 class Reason(str, enum.Enum):
-    """Why a cluster does nothing now."""
+    """The reason why a cluster waits."""
 
     #: All is as it should be: this cluster serves, or calls the one that does.
     SETTLED = "settled"
@@ -111,7 +111,7 @@ class Reason(str, enum.Enum):
 
 
 class Ending(enum.Enum):
-    """Why a cluster ends its run, or refuses to begin one."""
+    """The reason why a cluster ends its run, or refuses to begin one."""
 
     SHUTDOWN = enum.auto()
     #: Another cluster runs the ensemble, and this one can neither call it nor replace it.

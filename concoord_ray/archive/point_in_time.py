@@ -50,7 +50,7 @@ class _Search:
         timeline = self._timeline
         if all(self._wall_ns < each.begin_ns for each in timeline.stretches):
             raise self._too_early()
-        cuts = map(self._cut, timeline.places_of(self._wall_ns))
+        cuts = map(self._cut, timeline.stretches_with(self._wall_ns))
         if (cut := next(cuts, None)) is None:
             raise self._ambiguous("was wrong at that time, or has skipped it")
         if any(
@@ -69,7 +69,7 @@ class _Search:
             if manifest is None:  # A restore that needs this manifest will name it.
                 number -= 1
             elif not manifest.stretches:
-                # ``as_of_ns`` was the highest wall time so far, so a later time needs no look at the old manifests.
+                # ``as_of_ns`` was the highest wall time so far, so a later time is not in the old manifests.
                 is_later = bool(found) and self._wall_ns > max(manifest.as_of_ns, found[0].begin_ns)
                 return found if is_later else [*self._old_stretches(number), *found]
             else:

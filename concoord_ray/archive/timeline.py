@@ -1,4 +1,4 @@
-"""Which wall times an archive's log has, and where. Nothing here does I/O.
+"""Map wall times to the parts of an archive's log. Nothing here does I/O.
 
 Wall time does not order the log, because clocks get set. So the log is divided into **stretches**. Within a stretch the
 wall clock has kept step with ensemble time. A jump of the clock (``protocol.clocks``) begins the next stretch, and so
@@ -89,7 +89,7 @@ def continued(
         else:
             # The jump was at some moment since the last reading. No slot is from that period, so both stretches get it.
             begin_ns, end_ns = last.end_ns + jump_ns, wall_ns - jump_ns
-            # If wall time has not gone back, ensemble time may have leapt instead, as that of a leader does that still
+            # If wall time has not gone back, ensemble time may have leapt instead, as it does on a leader that still
             # replays its log. Then neither stretch may reach beyond the other's reading.
             if wall_ns >= last.end_ns - SKEW_NS:
                 begin_ns, end_ns = max(begin_ns, last.end_ns), min(end_ns, wall_ns)
@@ -107,7 +107,7 @@ class Timeline:
         #: The indexes of the stretches whose clock is not known to have been wrong.
         self._trusted = set(range(len(stretches))) - _mistakes(stretches)
 
-    def places_of(self, wall_ns: int) -> list[int]:
+    def stretches_with(self, wall_ns: int) -> list[int]:
         """Return the indexes of the stretches that have a wall time. It is ambiguous unless they agree on the state.
 
         The time of a stop, and all time after the archive's end, belongs to the stretch before it. The result is empty
@@ -132,7 +132,7 @@ class Timeline:
         edges = {edge // _MILLISECOND_NS for each in self.stretches for edge in (each.begin_ns, each.end_ns)}
         times = sorted((edge + step) * _MILLISECOND_NS for edge in edges for step in (-1, 1))
         sides = [each for each in reversed(times) if each < wall_ns], [each for each in times if each > wall_ns]
-        nearest = [next((each for each in side if len(self.places_of(each)) == 1), None) for side in sides]
+        nearest = [next((each for each in side if len(self.stretches_with(each)) == 1), None) for side in sides]
         return [each for each in nearest if each is not None]
 
 

@@ -41,11 +41,11 @@ _SIGNS_OF_LIFE = 3
 #: The time between two checks that all that a restore needs is there, if no ``flush`` asks for one.
 _CHECK_INTERVAL_S = 30.0
 #: Callers stop waiting for a hand-over once so many uploads in a row have failed.
-_HOPEFUL_UPLOADS = 3
+_AWAITED_UPLOADS = 3
 
 
 class _Stage(enum.Enum):
-    """How far the next snapshot has come."""
+    """The progress of the next snapshot."""
 
     NONE = enum.auto()
     TAKING = enum.auto()
@@ -157,7 +157,7 @@ class ChainWriter:
 
     # Manifests.
 
-    def may_look(self, now_s: float) -> bool:
+    def may_read_end(self, now_s: float) -> bool:
         """Return whether to read the end of the chain from the bucket now."""
         return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
 
@@ -221,7 +221,7 @@ class ChainWriter:
         if not is_whole:
             self._missing_manifest = max(self._missing_manifest, last.first_manifest)
         self.has_written |= was_writing and self.successor is None
-        if was_writing and not self.is_over and self._failed_uploads < _HOPEFUL_UPLOADS:
+        if was_writing and not self.is_over and self._failed_uploads < _AWAITED_UPLOADS:
             self.progress_at_s = max(self._written_at_s, self.progress_at_s or 0.0)
         if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
             self.wanted_slot = 0

@@ -1,7 +1,7 @@
-"""Connect this process to ensembles. A connection is the client for one ensemble, and the gateway of this node.
+"""Connect this process to ensembles. An ``EnsembleConnection`` has one ensemble's client and this node's gateway.
 
 A connection is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
-a connection never outlives the connection to its cluster.
+it does not survive ``ray.shutdown``.
 
 After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
 (``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
@@ -85,7 +85,7 @@ class EnsembleConnection:
     def __init__(self, plan: Plan, worker_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
         """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
         self.plan = plan
-        #: Returns whether the connection to Ray on which this connection was made is still open.
+        #: Returns whether this process is still the Ray worker that has made this connection.
         self._is_connected = connection_check()
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = bool(inherited_node_id)
@@ -223,7 +223,7 @@ _lock = threading.RLock()
 
 
 class StandIn(Protocol):
-    """The ensembles of a ``testing.local()`` block, which take the place of those on Ray."""
+    """The ensembles of a ``testing.local()`` block, which are used instead of those on Ray."""
 
     #: The connections to the ensembles that are running, by name.
     running: dict[str, EnsembleConnection]
@@ -348,7 +348,7 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
         and not _stand_ins
         and found.is_usable()
     ):
-        return found  # The case of every call.
+        return found  # Every call takes this path.
     found = find_connection(name, ensemble, clients_id)
     if found is None:
         if not ray.is_initialized():
@@ -416,7 +416,7 @@ def _detach_all() -> None:
 
 
 class _ClusterAddress:
-    """Is pickled as the address of the cluster that this process is connected to at that moment, or as ""."""
+    """A value that is pickled as the address of this process's cluster at that moment, or as ""."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return str, (ray.get_runtime_context().gcs_address if ray_worker_id() else "",)

@@ -79,7 +79,7 @@ class CountedReference:
 
     @classmethod
     def of_creator(cls, object_id: int, client: Client) -> CountedReference:
-        """Return the counted reference of an object that this process has just created."""
+        """Return the reference to an object that this process has just created."""
         counted_ref = cls(object_id)
         counted_ref._finalizer = client.finalize(
             counted_ref, partial(client.tracker.unused.append, counted_ref._handle_ref)

@@ -8,7 +8,7 @@
 - ``context_managers``: ``with`` statements. ``current_grant``: the blocks that a task or thread belongs to.
 - ``watch``: the iterator over an object's changes.
 - ``pagination``: reads the lists of objects and holders, page by page.
-- ``sharded_families``: tells how far an operation has got on a family in several ensembles.
+- ``sharded_families``: runs an operation on each shard of a family that spreads over several ensembles.
 - ``call_sites``: finds the line of the user's code that makes a call.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 

@@ -132,7 +132,7 @@ _NO_EFFECT = "The call timed out. It has no effect: a retry is safe."
 
 
 class _Loss(enum.Enum):
-    """How far this process is with telling a caller what a recovery or a restart of the ensemble has taken from it.
+    """The stages of telling a caller what a recovery or a restart of the ensemble has taken from it.
 
     Exactly one call gets a SessionExpired for that::
 

@@ -1,4 +1,4 @@
-"""Which ``with`` blocks the running code belongs to, so that its ``extend``, ``lost`` or ``release`` means their grant.
+"""Track the ``with`` blocks of the running code, so that its ``extend``, ``lost`` or ``release`` means their grant.
 
 Code belongs to the blocks that it is in, and to those in which its task or thread was started, even after they have
 ended. A call names the innermost such block of its object, and the ensemble finds the grant (``objects.expiries``).

@@ -25,7 +25,7 @@ class LeaderClient(MessageHandler):
     def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
-        #: What errors advise if no replica can be reached; empty for the usual advice.
+        #: The advice in errors if no replica can be reached; empty for the usual advice.
         self.advice = ""
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.

@@ -154,7 +154,7 @@ def group_names(name: str) -> list[str]:
 
 
 def can_hold_members(node: Mapping[str, Any]) -> bool:
-    """Return whether a node (an entry of ``ray.nodes``) has enough total memory for the members of one ordinal."""
+    """Return whether a node (an entry of ``ray.nodes``) has enough total memory for one member of each role."""
     return bool(node["Resources"].get("memory", 0.0) >= _BUNDLE_MEMORY_BYTES)
 
 

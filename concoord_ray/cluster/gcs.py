@@ -178,7 +178,7 @@ class LoggedEvent(msgspec.Struct, frozen=True, order=True):
 
 
 class Starved(msgspec.Struct, frozen=True):
-    """Where, and at which niceness, a member is starved of CPU."""
+    """The location and niceness of a member that is starved of CPU."""
 
     node_id: str
     niceness: int
@@ -203,7 +203,7 @@ class Run(msgspec.Struct, frozen=True):
     has_ended: bool = False
     #: ``ownership``, as bytes: its classes would slow the first call of every process, also without an archive.
     encoded_ownership: bytes = b""
-    #: The ``Reason`` for which the controller waits in this place, if it waits; and that, or its last error, in words.
+    #: The ``Reason`` why the controller waits, if it does; and a text that explains it or gives the last error.
     waits_for: str = ""
     obstacle: str = ""
     protocol: int = PROTOCOL_VERSION
@@ -219,15 +219,15 @@ class Run(msgspec.Struct, frozen=True):
 
     @property
     def ownership(self) -> OwnershipRecord | None:
-        """The cluster's place towards the archive; None without one. A run is ``STARTING`` until it is the owner."""
+        """The cluster's ownership record; None without an archive. A run is ``STARTING`` until it is the owner."""
         if not self.encoded_ownership:
             return None
         from concoord_ray.archive.ownership import OwnershipRecord  # noqa: PLC0415
 
         return msgspec.msgpack.decode(self.encoded_ownership, type=OwnershipRecord)
 
-    def at(self, ownership: OwnershipRecord) -> Run:
-        """Return this run in another place."""
+    def with_ownership(self, ownership: OwnershipRecord) -> Run:
+        """Return this run with another ownership record."""
         return replace(self, encoded_ownership=msgspec.msgpack.encode(ownership), waits_for="", obstacle="")
 
     @property
@@ -242,12 +242,12 @@ class Run(msgspec.Struct, frozen=True):
 
     @property
     def has_members(self) -> bool:
-        """Whether the run has members, which only a mere client of another cluster has not."""
+        """Whether the run has members. Only a client of another cluster has none."""
         return (ownership := self.ownership) is None or ownership.has_members
 
     @property
     def is_guest(self) -> bool:
-        """Whether the members of another cluster serve this run's clients. A mere client counts too."""
+        """Whether the members of another cluster serve this run's clients. This includes a run without members."""
         return (ownership := self.ownership) is not None and ownership.is_outside
 
     @property
@@ -382,7 +382,7 @@ def mark_running(plan: Plan) -> bool:
         if run.phase is not Phase.STARTING:
             return run
         run = replace(run, plan=replace(plan, rescued=None), phase=Phase.RUNNING)
-        return run if run.ownership is None else run.at(run.ownership.as_owner())
+        return run if run.ownership is None else run.with_ownership(run.ownership.as_owner())
 
     run = _update(plan, running)
     return run is not None and run.phase is Phase.RUNNING
@@ -431,9 +431,9 @@ def check_is_owner(name: str, what: str) -> None:
 
 
 def succeed(old: Run, new: Run) -> bool:
-    """Replace the run ``old`` by ``new``, which may be the same run in another place. Return whether that was done.
+    """Replace the run ``old`` by ``new``, which may be the same run with another ownership record.
 
-    It is not done if ``old`` has left its place since it was read, or is being stopped.
+    Return False if the ownership record has changed since ``old`` was read, or if that run is being stopped.
     """
 
     def succeeded(run: Run) -> Run:
@@ -449,8 +449,8 @@ def succeed(old: Run, new: Run) -> bool:
 
 
 def change_ownership(run: Run, ownership: OwnershipRecord) -> bool:
-    """Move a run to another place, on the terms of ``succeed``."""
-    return succeed(run, run.at(ownership))
+    """Change a run's ownership record. Return False in the same cases as ``succeed``."""
+    return succeed(run, run.with_ownership(ownership))
 
 
 def erase(plan: Plan, following: Run | None = None) -> None:
@@ -525,7 +525,7 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
 
 
 def find_losses() -> list[str]:
-    """Return what no longer holds with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
+    """Return what fails with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
     return msgspec.msgpack.decode(records().get("losses") or msgspec.msgpack.encode([]), type=list[str])
 
 
@@ -576,7 +576,7 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def set_started(plan: Plan, report: MemberReport) -> None:
-    """Record a member's address in place of that of its predecessor, which had the same role and ordinal."""
+    """Record a member's address instead of its predecessor's, which had the same role and ordinal."""
 
     def place_of(each: MemberReport) -> tuple[Role, int]:
         return each.member.role, ordinal_of(each.member.index)

@@ -61,7 +61,7 @@ class Restored(NamedTuple):
 
     @property
     def end(self) -> str:
-        """Where the state ends, for messages: "slot 17 (2026-03-01T12:00:05.250+00:00)"."""
+        """The end of the state, for messages: "slot 17 (2026-03-01T12:00:05.250+00:00)"."""
         return f"slot {self.next_slot} ({time_text(self.wall_ns)})" if self.wall_ns else f"slot {self.next_slot}"
 
 

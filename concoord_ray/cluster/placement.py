@@ -1,6 +1,6 @@
 """Decide where members run: a pure function from what is observed to the next single step (``next_step``).
 
-An ensemble has an **ordinal** for each acceptor or replica. Acceptor, replica and registry of an ordinal have the same
+Members have **ordinals**, as the pods of a StatefulSet do. The acceptor, replica and registry of one have the same
 index and share a node. They **move** in three steps: successors with a higher index start on the other node; the leader
 takes the successors into the view once they have caught up (``paxos.membership``); the old members are stopped when no
 replica needs them. So a move adds before it removes, and a new reconciler can continue it from the ``Layout`` alone.
@@ -129,7 +129,7 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def newest(self) -> list[int]:
-        """The index of the newest members of each ordinal, in order of ordinal. A move raises the index by 100."""
+        """The index of the newest members of each ordinal, from ordinal 0 up. A move raises the index by 100."""
         return sorted({ordinal_of(index): index for index in sorted(self.nodes)}.values(), key=ordinal_of)
 
     @property
@@ -147,7 +147,7 @@ class Layout(msgspec.Struct, frozen=True):
         return [role for role, count in counts if ordinal_of(index) < count]
 
     def members(self, config: Config) -> list[tuple[Role, int]]:
-        """Return all acceptors, then replicas, then registries, each in order of ordinal."""
+        """Return all acceptors, then replicas, then registries, each sorted by ordinal."""
         indices = sorted(sorted(self.nodes), key=ordinal_of)
         roles = (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)
         return [(role, index) for role in roles for index in indices if role in self.roles(index, config)]
@@ -169,7 +169,7 @@ class Layout(msgspec.Struct, frozen=True):
 
 
 class Tolerance(NamedTuple):
-    """How many nodes, and how many failure domains, may be lost at once; -1 if too much is lost already."""
+    """The numbers of nodes and of failure domains that may be lost at once; -1 if too much is lost already."""
 
     nodes: int
     domains: int
@@ -305,9 +305,9 @@ def next_step(seen: Observed) -> Step | None:
 
 
 def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], config: Config) -> tuple[int, ...]:
-    """Return how bad a node is for an ordinal, as a tuple whose most important element is first.
+    """Return how bad a node is for some members, as a tuple whose most important element is first.
 
-    The tuple counts the other members that would fail together with this ordinal. Its last elements say whether the
+    The tuple counts the other members that would fail together with these. Its last elements say whether the
     node is a spot instance, and whether it has GPUs.
     """
     ordinal = ordinal_of(index)

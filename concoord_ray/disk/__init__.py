@@ -3,7 +3,7 @@
 A member that Ray restarts on the same node goes on as itself, even if all were killed at once. The protocol is the same
 with and without ``storage=``:
 
-- By default the data are in the node's **temporary** directory, in Ray's session. They are not synced, and are trusted
+- By default the data are in the node's temporary directory, in Ray's session. They are not synced, and are trusted
   only while that node lives. An acceptor has a ``journal``, and a replica the snapshots of ``temp_storage``.
 - With ``storage=`` they are in the user's directory, are synced, and are always trusted. An acceptor has
   ``acceptor_storage`` on a ``sqlite_table``, and a replica the snapshots of ``files``.

@@ -133,7 +133,7 @@ class Journal:
 
     @property
     def fault(self) -> str:
-        """Why the records do not reach the disk at the moment; empty if they do."""
+        """The reason why the records do not reach the disk at the moment; empty if they do."""
         return self._temp_dir.fault
 
     def load(self) -> list[Record]:

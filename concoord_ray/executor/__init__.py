@@ -24,7 +24,7 @@ A method that is only slow is found by sampling the marker at each tick (``roles
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
 replica has passed, the leader makes way for that one (``serving.leadership_transfer``).
 
-**A method that answers otherwise than on the leader** is found by the digests in the log (``machine.reply_digests``).
+**A method whose reply differs from the leader's** is found by the digests in the log (``machine.reply_digests``).
 The supervisor rolls back to that call, and goes on from step 3.
 
 **Clocks and random numbers** are the same on every replica:

@@ -138,7 +138,7 @@ def random_patches() -> Iterator[Patch]:
 
 
 class Seeding(NamedTuple):
-    """How to handle one type of generator. Each function takes the generator first."""
+    """The functions that handle one type of generator. Each takes the generator first."""
 
     get_state: Callable[[Any], Any]
     set_state: Callable[[Any, Any], object]

@@ -206,7 +206,7 @@ def _generation(step: Begin, *known: int) -> int:
 
 
 def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: Manifest | None) -> Run:
-    return run.at(ownership.begun(record, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
+    return run.with_ownership(ownership.begun(record, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
 
 
 def _plan_of(

@@ -7,7 +7,7 @@ Each module imports only from those below it:
 - ``idempotent_calls``: executes a call with an idempotency key once.
 - ``families``: creates the objects for the keys that a command needs.
 - ``lifecycle``: creates, upgrades and deletes objects.
-- ``quarantine``: applies the fault records about faulty user code.
+- ``quarantine``: applies the log's records of faults in user code.
 - ``quarantine_modes``: suspends an object or freezes a whole group, and undoes that.
 - ``snapshot``: turns the state into bytes, and back.
 - ``calls``: answers, parks and cancels calls; ends sessions; fires timers.

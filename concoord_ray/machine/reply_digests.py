@@ -29,7 +29,7 @@ _NAMED_READS = 8
 
 
 class SlotReplies(msgspec.Struct, array_like=True, gc=False):
-    """What this replica has replied in one slot."""
+    """The digests of this replica's replies in one slot."""
 
     digests: ReplyDigests
     #: The index of the first entry in which a method has replied, by object id and method.

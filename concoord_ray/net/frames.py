@@ -1,6 +1,6 @@
 """Frames: how payloads are delimited in a stream of bytes.
 
-Connections between messengers use them, and so does the socket between a replica and its executor. This module does
+Connections between processes use them, and so does the socket between a replica and its executor. This module does
 no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not have to load.
 """
 
@@ -80,7 +80,7 @@ def cut(payload: Payload, piece_bytes: int) -> Iterator[bytes | memoryview]:
 
 #: The first bytes that a TLS client sends.
 TLS_HELLO = b"\x16\x03"
-#: What a port without TLS answers to ``TLS_HELLO``, so that the client can distinguish it from a server that has died.
+#: The answer of a port without TLS to ``TLS_HELLO``, by which the client tells it from a server that has died.
 NO_TLS = b"This port has no TLS.\n"
 
 

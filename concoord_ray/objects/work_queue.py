@@ -188,7 +188,7 @@ class _ReceivedWork(NamedTuple):
 
 @stored("TakenBack")
 class _TakenBack:
-    """Why the queue has taken its latest deliveries back, for the receivers that still work on them."""
+    """The reasons why the queue has taken its latest deliveries back, for receivers that still work on them."""
 
     __slots__ = ("_forgotten_token", "_reasons")
 

@@ -146,7 +146,7 @@ _STALE_S = 3.0
 
 
 class MajorityTimes:
-    """How long one replica's pings have lately taken to be answered by a majority of the acceptors.
+    """The recent round-trip time of one replica's pings to a majority of the acceptors.
 
     A leader compares its quickest sample with the followers' upper quartiles. Random delays and busy nodes make some
     rounds slow, but hardly all rounds of one replica while most rounds of another are quick.

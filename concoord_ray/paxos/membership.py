@@ -10,7 +10,7 @@ majority of the current acceptors has accepted the stop-sign that names it.
 - A replica that answers but has long made no progress is left out in the same way, if the view has another working
   replica besides the leader. Otherwise it would hold up truncation for everybody.
 - A member moves to another node by being replaced with a successor: acceptor 2 with acceptor 102, for example. The two
-  have the same ordinal (``ordinal_of``). The successor enters the view as soon as it answers and, if it is a replica,
+  have the same ordinal. The successor enters the view as soon as it answers and, if it is a replica,
   has caught up. This is never undone, so a member that was replaced can be stopped.
 """
 

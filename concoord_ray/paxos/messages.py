@@ -39,7 +39,7 @@ SUCCESSOR_STEP = 100
 
 
 def ordinal_of(index: int) -> int:
-    """Return the number, or ordinal, that a member shares with its successors: 2 for the indices 2, 102 and 202."""
+    """Return the ordinal that a member shares with its successors: 2 for the indices 2, 102 and 202."""
     return index % SUCCESSOR_STEP
 
 
@@ -85,7 +85,7 @@ class View(msgspec.Struct, frozen=True, array_like=True):
         return member in self.acceptors or (member.role is Role.REPLICA and member.index in self.replicas)
 
     def replica_at(self, ordinal: int) -> int | None:
-        """Return the index of the view's replica whose ``ordinal_of`` is ``ordinal``, or None if there is none."""
+        """Return the index of the view's replica that has this ordinal, or None if there is none."""
         return next((index for index in self.replicas if ordinal_of(index) == ordinal), None)
 
 

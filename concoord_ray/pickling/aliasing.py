@@ -57,7 +57,7 @@ _PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
 #: the same: pandas's caches, and the wrapper by which a scheduler checks the order of calls.
 _FORGETFUL = dict.fromkeys(("collections.Counter", "collections.defaultdict", "random.Random"), "__")
 _FORGETFUL |= {"pandas.core.generic.NDFrame": "_", "torch.optim.optimizer.Optimizer": "step$"}
-#: What the pickle of a tensor leaves out.
+#: The attributes that the pickle of a tensor leaves out.
 _OF_TENSORS = ("grad", "_backward_hooks", "_post_accumulate_grad_hooks")
 _NO_GRAPH = (
     "This tensor was computed in an earlier call, and a snapshot does not keep the graph that computed it. Call "

@@ -41,7 +41,7 @@ from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, 
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
-#: What it costs to read any items of an array, however few, in units of the budget.
+#: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32

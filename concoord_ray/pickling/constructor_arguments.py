@@ -23,7 +23,7 @@ from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 
 _LONGEST_TEXT = 80
-#: What a comparison leaves out: all before a hash, the end of a whole float, and the ensemble in an old handle.
+#: A comparison leaves out all before a hash, the end of a whole float, and the ensemble in an old handle.
 _NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$| in '[^']*'(?=>$)", re.DOTALL)
 
 #: Returns the description of a handle's object, or of a replicated object; None for any other value.

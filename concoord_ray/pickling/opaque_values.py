@@ -1,16 +1,16 @@
 """Opaque values: a container keeps a value as the bytes that the caller sent, and hands those bytes back.
 
-So replicas need neither the value's libraries nor the time to unpickle it. A value takes this way:
+So replicas need neither the value's libraries nor the time to unpickle it. A value travels like this:
 
 1. A shipped class declares by ``@stores`` which parameters it only stores. The caller pickles each such argument apart
-   from the others, as a ``OpaqueValue``. Small values of builtin types are cheaper as they are, and stay open.
+   from the others, as an ``OpaqueValue``. Small values of builtin types are cheaper as they are, and stay open.
 2. The replica stores the ``OpaqueValue``. It opens the value for a comparison, for an upgrade of one of the value's
    classes, and for user code (see ``for_reader``). A command opens it for good, because the code may change the value
    in place. A read opens a copy, since it runs on one replica only.
-3. A ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
+3. An ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
 
-Three things stay outside of the bytes, as **parts**. A handle becomes its object on the replica, which so keeps that
-object alive. The code of a class is kept once for all values. The memory of an array is not copied into the bytes.
+Three things stay outside of the bytes, as **parts**. A handle becomes its object on the replica, so the value keeps
+that object alive. The code of a class is kept once for all values. The memory of an array is not copied into the bytes.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from concoord_ray.runtime.safe_repr import identity
 
 V = TypeVar("V")
 
-#: A value of builtin types is opaque if its pickle has at least this size. A smaller one is quicker to unpickle than a
+#: A value of builtin types is opaque if its pickle has at least this size. A smaller one is quicker to unpickle than an
 #: ``OpaqueValue`` is.
 _OPAQUE_BYTES = 2 << 10
 #: A ``bytes`` object of at least this size becomes a part, which saves copying it.
@@ -193,7 +193,7 @@ class _OpaquePickler(ValuePickler):
 
 
 def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
-    """Return a value as a ``OpaqueValue``, or unchanged if it is cheaper so. Raises whatever pickling the value raises.
+    """Return a value as an ``OpaqueValue``, or unchanged if that is cheaper. Raises whatever pickling it raises.
 
     ``objects`` is as for ``encode``. The result shares the memory of arrays with the value, so encode it at once.
     """
@@ -236,7 +236,7 @@ def _opaque_as(shape: Shape, argument: Any) -> Any:
 def make_arguments_opaque(
     parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return a call's arguments, with those for the stored ``parameters`` opaque."""
+    """Return a call's arguments, in which those for the stored ``parameters`` are made opaque."""
     for each in parameters:
         at = each.position
         if at is not None and at < len(args):
@@ -250,7 +250,7 @@ def make_arguments_opaque(
 def make_values_opaque(
     parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
 ) -> list[Any]:
-    """Return the ``values`` for the ``Placeholder`` arguments of a call, opaque as ``make_arguments_opaque`` would.
+    """Return the ``values`` for the ``Placeholder`` arguments of a call, treated as by ``make_arguments_opaque``.
 
     A value stays open if the call also passes it for another kind of parameter, such as a key.
     """

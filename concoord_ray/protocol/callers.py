@@ -27,7 +27,7 @@ class Scope(NamedTuple):
 
 @stored("CallSite")
 class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where and how a call that may wait was made. It is only reported: ``reports`` explains the fields."""
+    """The origin of a call that may wait. It is only reported: ``reports`` explains the fields."""
 
     file: str = ""
     line: int = 0

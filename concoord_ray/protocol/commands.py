@@ -252,7 +252,7 @@ class Help(msgspec.Struct, frozen=True, array_like=True):
 
 @stored("Shape")
 class Shape(IntEnum):
-    """Where an argument has the values that a container only stores."""
+    """The layout of an argument whose values a container only stores."""
 
     #: The argument is one value.
     WHOLE = 0

@@ -84,7 +84,7 @@ class Saved(_JobMessage, tag=8):
     omitted: list[FaultRecord]
     #: One for each group that could not be restored from the snapshot, and has yet to be quarantined.
     faults: list[FaultRecord]
-    #: What libraries have warned of meanwhile, such as a value that their pickles leave out.
+    #: The warnings of libraries meanwhile, such as one about a value that their pickles leave out.
     warnings: list[str] = []
 
 

@@ -132,7 +132,7 @@ class MethodTime(msgspec.Struct, frozen=True):
 
 
 class ExecutorLoad(msgspec.Struct, frozen=True):
-    """How busy an executor has been in about the last half minute. It executes one call at a time."""
+    """The load of an executor in about the last half minute. It executes one call at a time."""
 
     period_s: float = 0.0
     #: The share of the period in which it had work, from 0 to 1.

@@ -33,7 +33,7 @@ def text_of_key(key: Any) -> str:
 
 
 def key_of(key_text: str) -> str | int:
-    """Return the key that has this key text."""
+    """Return the key that has this text."""
     return key_text[1:-1] if key_text.startswith("'") else int(key_text)
 
 

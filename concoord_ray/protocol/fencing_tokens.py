@@ -1,4 +1,4 @@
-"""Where a run's fencing tokens begin (Rule R19).
+"""Choose the number from which a run's fencing tokens count up (Rule R19).
 
 Tokens count up from the run's **generation**: the time in microseconds at which the ensemble was started, recovered or
 taken from an archive. So they have 16 digits from the first grant on, and stay below 2**53, where a double is exact. No

@@ -198,7 +198,7 @@ def has_started_gcs(session: str) -> bool:
 
 
 class MonitorMode(str, enum.Enum):
-    """How ``ray start --head`` has started Ray's monitor, the process that runs the autoscaler (version 1 or 2)."""
+    """The mode of Ray's monitor, the process of ``ray start --head`` that runs the autoscaler (version 1 or 2)."""
 
     #: With ``--autoscaling-config``, as by ``ray up``.
     SCALING = "scaling"

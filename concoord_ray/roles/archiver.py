@@ -103,7 +103,7 @@ class Archiver:
                 self._reported_manifest = (leader.archive and leader.archive.last_manifest) or self._reported_manifest
             self.report = None
         else:
-            if _LOG not in self._tasks and writer.may_look(now_s):
+            if _LOG not in self._tasks and writer.may_read_end(now_s):
                 self._begin(_LOG, self._look())
             elif _LOG not in self._tasks and writer.is_manifest_due(replica, now_s):
                 members = contacts((*self._messenger.directory.members, self._messenger.own_report()))

@@ -1,6 +1,6 @@
 """Provide what every role needs: connections, the directory, reports to the registries, and ticks.
 
-A role consists of a pure core and a ``Messenger``: the messenger receives frames and calls the role; the role steps
+A role consists of a pure core and a ``Messenger``: the latter receives frames and calls the role; the role steps
 its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
 sends. An error in a step ends the role, see ``FailStop``.
 """

@@ -66,7 +66,7 @@ def _adjust(pid: int, adjustment: int) -> None:
 
 
 class CpuWaits(NamedTuple):
-    """How long one thread has waited for a CPU since it began, by the kernel's count."""
+    """The total time that one thread has waited for a CPU, by the kernel's count."""
 
     at_s: float
     waited_s: float

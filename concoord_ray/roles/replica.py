@@ -666,7 +666,7 @@ class SnapshotStore:
 
     @property
     def fault(self) -> str:
-        """Why the state is not on disk, after an error that does not end the replica. Otherwise empty."""
+        """The reason why the state is not on disk, after an error that does not end the replica. Otherwise empty."""
         if isinstance(self._files, TempSnapshots):
             return self._files.temp_dir.fault
         return "" if self._log is None else self._log.fault

@@ -155,7 +155,7 @@ class _Snapshots:
         self.taken: Taken | None = None
         self.process: ExecutorProcess | None = None
         self.watchdog = _Watchdog(timeout_s)
-        #: What libraries have warned of while the last snapshot was pickled.
+        #: The warnings of libraries while the last snapshot was pickled.
         self.warnings: list[str] = []
         self._is_fork = True
         self._data = ChunkedBytes()
@@ -272,7 +272,7 @@ class Supervisor:
         self._reloading: _Snapshots | None = None
         #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
-        #: What the executor is working on: a job, a fork (the new process), or a snapshot to restore or to take.
+        #: The executor's current work: a job, a fork (the new process), or a snapshot to restore or to take.
         self._pending: Execute | ExecutorProcess | ChunkedBytes | _Snapshots | None = None
 
     # Called by the role.

@@ -60,7 +60,7 @@ class WatchProcess(msgspec.Struct, frozen=True, array_like=True, tag=42, tag_fie
 
 
 class Result(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How a call ended, for the readers of its ObjectRef."""
+    """The outcome of a call, for the readers of its ObjectRef."""
 
     outcome: Outcome
     payload: bytes

@@ -70,7 +70,7 @@ class CallContext:
         #: Whether the method is marked as blocking and has no ``@when`` guard. If True, cancelling the call removes the
         #: items that the method has put into a queue without waiting. If False, those items stay in the queue.
         self.may_wait = False
-        #: What ``begin_user_code`` has last begun, and the sandbox's record of the random values drawn since.
+        #: The code that ``begin_user_code`` has last begun, and the sandbox's record of the random values drawn since.
         self.stage = ""
         self.draws: Any = None
 
@@ -258,7 +258,7 @@ class Primitive:
 
     #: The id of the replicated object that created this primitive, or 0 if no object did.
     object_id = 0
-    #: What a call has changed by the time that it waits here, for the error of a call that is cancelled by a timeout.
+    #: The changes that a call has made before it waits here, for the error of a call that a timeout cancels.
     _AFTER_CANCELLATION = ""
     #: Whether release 0.2.0 has asked ``_is_as_new``. Its logs are replayed alike.
     _WAS_DROPPED_IN_0_2 = True
@@ -555,7 +555,7 @@ class Effects(Protocol):
         """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
 
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
-        """Return the value in a ``OpaqueValue``, with the classes of ``object_id``'s group.
+        """Return the value in an ``OpaqueValue``, with the classes of ``object_id``'s group.
 
         With ``for_good`` it stays open from now on. Code that may change nothing always gets a copy.
         """

@@ -383,7 +383,7 @@ class Service:
         self._max_payload_bytes = config.max_payload_bytes
         self._clients: dict[Member, None] = {}
         self._routes: dict[tuple[int, int], list[Member]] = {}
-        #: Disconnected clients that routes still name. They are removed in bulk, since that takes a look at every
+        #: Disconnected clients that routes still name. They are removed in bulk, since that means reading every
         #: route.
         self._left: set[Member] = set()
         self._backlog = Backlog(config)
@@ -396,8 +396,8 @@ class Service:
         self._crowded: set[Member] = set()
         #: Sessions with too many unacknowledged results.
         self._overfull: tuple[int, ...] = ()
-        #: What clients were last told: whether this replica leads, the leader's index, and whether there is a quorum.
-        self._standing: tuple[bool, int | None, bool] = (False, None, True)
+        #: The last news for clients: whether this replica leads, the leader's index, and whether there is a quorum.
+        self._leadership: tuple[bool, int | None, bool] = (False, None, True)
         self._time_ns = 0
         self._time_at_s = now_s
         self._next_deadline_ns: int | None = None
@@ -476,7 +476,7 @@ class Service:
     @property
     def checked_slot(self) -> int:
         """The replies of all slots below this one are checked against the log, or there is no leader to wait for."""
-        return self.applied_slot if self._standing[1] is None else min(self.unchecked, default=self.applied_slot)
+        return self.applied_slot if self._leadership[1] is None else min(self.unchecked, default=self.applied_slot)
 
     def age_s(self, stamp_ns: int, now_s: float) -> float:
         """Return the seconds that have passed since the leader gave a batch the timestamp ``stamp_ns``."""
@@ -488,7 +488,7 @@ class Service:
         Returns None if there is no deadline, if that slot is proposed already, or if this replica does not lead.
         """
         deadline_ns = self._next_deadline_ns
-        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self._standing[0]:
+        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self._leadership[0]:
             return None
         return (deadline_ns - self.now_ns(now_s)) / 1e9
 
@@ -500,7 +500,7 @@ class Service:
     def rest_s(self, now_s: float) -> float:
         """Return the seconds for which a replica that is at rest, and stays so, needs no ``tick``."""
         rest_s = self.replica.due_at_s - now_s
-        if self._standing[0] and self._leases:
+        if self._leadership[0] and self._leases:
             rest_s = min(rest_s, self._leases_hold_until_s - now_s)
         deadline_in_s = self.next_deadline_in_s(now_s)
         return rest_s if deadline_in_s is None else min(rest_s, deadline_in_s)
@@ -553,7 +553,7 @@ class Service:
             if peer in self._left:
                 self._prune_routes()
             self._clients[peer] = None
-            self._tell_standing(peer)
+            self._tell_leadership(peer)
 
     def disconnected(self, peer: Member, now_s: float) -> None:
         """Handle a closed connection."""
@@ -569,11 +569,11 @@ class Service:
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from a client or gateway."""
         if self.replica.is_ending:  # Do not answer calls: clients will send them to the next run.
-            self._tell_standing(client)
+            self._tell_leadership(client)
             if type(message) is KeepAlive and self.progress_at_s is not None and self.replica.view.is_last:
                 self.to_clients.append((client, HandingOver.answering(message, now_s - self.progress_at_s)))
         elif not self.replica.leader.is_leading:
-            self._tell_standing(client)
+            self._tell_leadership(client)
             if type(message) is KeepAlive and message.session == 0:
                 self.replica.probed(now_s)
         elif type(message) is Request or type(message) is Read:
@@ -654,7 +654,7 @@ class Service:
         self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
         if now_s - self._replied_at_s >= _DIGESTS_WAIT_S and self._may_stamp():
             self.log_replies(now_s)
-        if self._standing[0] and now_s >= self._leases_hold_until_s:
+        if self._leadership[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
 
     def flush(self, now_s: float, wall_ns: int) -> None:
@@ -811,10 +811,10 @@ class Service:
         leader = replica.election.leader
         has_quorum = leader is not None or replica.has_quorum(now_s)
         serves = replica.is_leader and not replica.is_ending
-        standing = (serves, None if leader is None or replica.is_ending else leader.index, has_quorum)
-        if standing == self._standing:
+        leadership = (serves, None if leader is None or replica.is_ending else leader.index, has_quorum)
+        if leadership == self._leadership:
             return
-        was_leader, self._standing = self._standing[0], standing
+        was_leader, self._leadership = self._leadership[0], leadership
         if serves and not was_leader:
             self._stamped_ns = self._stamped_slot = self._comparing_slot = -1
             self._checked_slot, self._proposed_below, self._replied_at_s = self.applied_slot, 0, now_s
@@ -826,10 +826,10 @@ class Service:
             self._backlog.clear()
             self.readings.clear()
         for client in self._clients:
-            self._tell_standing(client)
+            self._tell_leadership(client)
 
-    def _tell_standing(self, client: Member) -> None:
-        is_leader, leader, has_quorum = self._standing
+    def _tell_leadership(self, client: Member) -> None:
+        is_leader, leader, has_quorum = self._leadership
         message: ServiceMessage = Leading() if is_leader else NotLeader(leader, has_quorum)
         self.to_clients.append((client, message))
         if is_leader and self._in_the_way:

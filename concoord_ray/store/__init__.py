@@ -6,8 +6,8 @@ apart:
 
 - The **core**, in MessagePack, has sessions, timers, idempotency keys, and the names of objects. Waiters and held
   primitives are inside objects, so the core has only indexes into their groups' data.
-- The ``user_code`` has each version of a user's class once, with all that it reaches. Only this depends on the version
-  of Python.
+- The **code** (``user_code``) has each version of a user's class once, with all that it reaches. Only this depends on
+  the version of Python.
 - The ``group_data`` are one pickle for each group, which refers to code by name, and to our classes by tag
   (``protocol.tags``).
 
@@ -16,7 +16,7 @@ group's data, loads them with the new code, runs ``migrate`` on that copy, and s
 starts from the bytes. Golden files are in ``tests/formats``.
 
 A family is a named object with the code of its class, whose instance keeps only the constructor's arguments
-(``families``). A handle ``users[17]`` refers to the family's id and the key text, never to an object's id. Its call
+(``families``). A handle ``users[17]`` refers to the family's id and the key, never to an object's id. Its call
 lists the keys that it needs, and ``machine.families`` creates the missing objects just before the call. A read that
 finds none is sent again through the log. After each slot, ``machine.lifecycle`` asks the objects that were touched
 whether they are as new. One that is counts as an object without a handle: it is deleted at once if it is alone in its

@@ -207,7 +207,7 @@ class Record:
     past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
-    #: What the object's calls have put into caches of ``functools``, by ``CommandCache.version``.
+    #: The values that the object's calls have put into caches of ``functools``, by ``CommandCache.version``.
     caches: dict[Any, Any] | None = None
     #: The ``@readonly`` methods that have run outside the log in this process. They are no part of the state.
     reads: tuple[str, ...] = ()

@@ -358,7 +358,7 @@ class Rebuild(Reader):
         return value
 
     def _opaque(self, data: bytes | None, parts: tuple[Any, ...]) -> Any:
-        """Restore a ``OpaqueValue``, or the value in it if that has one of the upgraded classes."""
+        """Restore an ``OpaqueValue``, or the value in it if that has one of the upgraded classes."""
         opaque = OpaqueValue(data, parts)
         is_upgraded = any(version.full_name in self._upgraded for version in opaque.versions())
         return self.open_opaque(opaque) if is_upgraded else opaque

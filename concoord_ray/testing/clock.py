@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 #: How often the clock looks whether callers still wait.
 _POLL_S = 0.005
-#: A longer time between two looks counts as this much: the process did not run, or a method was at a breakpoint.
+#: A longer time between two readings counts as this much: the process did not run, or a method was at a breakpoint.
 _LONGEST_POLL_NS = 2 * 10**7
 #: After ``advance``, the test has this long to check its outcome before the waits of other threads count again.
 _HOLD_NS = 2 * 10**9
@@ -185,7 +185,7 @@ class Clock:
         therefore runs at the speed of real time instead of jumping.
         """
         before = {replica: replica.timer_errors for replica in self._replicas}
-        # What a caller polls for may need no deadline, such as the next permit of a rate limiter.
+        # A caller may poll for something that has no deadline, such as the next permit of a rate limiter.
         of_poll = [] if self._polling.is_over() else [self.time_ns + waited_ns]
         while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*of_poll)) is not None:
             self._waited_ns += waited_ns

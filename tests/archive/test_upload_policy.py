@@ -66,7 +66,7 @@ def test_a_chain_that_begins_with_a_snapshot_has_the_time_of_that_snapshot() -> 
     writing.cluster.now_s += 60
     manifest = writing.manifest()
     assert (manifest.follows_gap, manifest.next_slot) == (True, writing.replica.truncation.applied_slot)
-    assert [Timeline(manifest.stretches).places_of(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
+    assert [Timeline(manifest.stretches).stretches_with(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
 
 
 def test_a_clock_that_jumps_ahead_while_a_leader_writes_is_not_taken_for_a_stop() -> None:

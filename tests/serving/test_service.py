@@ -309,17 +309,17 @@ def test_a_resent_request_is_not_proposed_again(cluster: Cluster) -> None:
 def test_every_sender_of_a_request_is_answered_once(cluster: Cluster, client: Client) -> None:
     service = cluster.leader.service
     counter = client.create(Counter)
-    askers = [Member(Role.GATEWAY, index, 5) for index in range(3)]
+    gateways = [Member(Role.GATEWAY, index, 5) for index in range(3)]
     request = Request(entry_of(client, 77, encode_message(calling(counter, "increment"))))
-    for asker in [*askers, *askers]:
-        service.receive_client(asker, request, cluster.now_s)
+    for gateway in [*gateways, *gateways]:
+        service.receive_client(gateway, request, cluster.now_s)
     service.flush(cluster.now_s, 0)
     sent: list[Member] = []
     for _ in range(10):
         cluster.leader.execute(cluster.now_s)
         sent += [to for to, message in service.to_clients if isinstance(message, Reply)]
         cluster._turn()
-    assert sorted(sent) == askers
+    assert sorted(sent) == gateways
     assert client.read(counter, "getvalue") == 1
     assert service._routes == {}
 

@@ -1,4 +1,4 @@
-"""The controller's steps on a real archive, also if they are interrupted. ``test_standing`` searches their order."""
+"""The controller's steps on a real archive, also if they are interrupted. ``test_ownership`` searches their order."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def written_by(config: Config, owner: RunInfo) -> Chain:
 def guest_with(config: Config, desired: DesiredState = DesiredState.STAND_BY) -> Plan:
     plan = Plan("default", "id", secrets.token_bytes(32), config, GENERATION + 1, is_first=False)
     record = OwnershipRecord(plan.first_run_id, desired, OwnershipState.GUEST, run_info(plan.boot(Role.REPLICA, 0)))
-    assert gcs.propose(Run(plan).at(record), gcs.find_record(plan.name))
+    assert gcs.propose(Run(plan).with_ownership(record), gcs.find_record(plan.name))
     return plan
 
 

@@ -63,7 +63,7 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     "use", [init, shutdown, status, recover, connection_to, drain_a_node], ids=lambda use: use.__name__
 )
 def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster, use: Callable[[str], object]) -> None:
-    """Its record says nothing of its standing, so a shutdown would not wait for its archive."""
+    """Its record says nothing of who owns the archive, so a shutdown would not wait for its archive."""
     plan = {"name": "old", "ensemble": "e" * 32, "secret": b"s" * 32, "config": {"archive": "file:///a"}, "run_id": "1"}
     cluster.store.records["plan:old:3"] = msgspec.msgpack.encode({"plan": plan, "phase": "running"})
     ours = begun(plan_of())
