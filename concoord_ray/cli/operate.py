@@ -52,6 +52,10 @@ from concoord_ray.protocol.reports import (
 _DEFAULTS = Config()
 _NODE_POLL_INTERVAL_S = 0.5
 _T = TypeVar("_T")
+#: Runs a subcommand, and returns its exit code.
+Run = Callable[[argparse.Namespace], int]
+#: ``add_command``, with its first two arguments given.
+AddCommand = Callable[..., argparse.ArgumentParser]
 _UNITS = (("d", 86400), ("h", 3600), ("min", 60), ("s", 1))
 _HEADINGS = ("ROLE", "INDEX", "STATE", "NODE", "PID", "ADDRESS", "APPLIED")
 #: Enough of a node's id to tell it from others.
@@ -67,7 +71,8 @@ _SETTLING_S = 15.0
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     """Add the subcommands."""
-    for add in (
+    add = partial(add_command, subparsers, anywhere)
+    for each in (
         _add_init,
         _add_status,
         _add_ls,
@@ -79,19 +84,29 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _add_kill_session,
         _add_shutdown,
     ):
-        add(subparsers, anywhere)
+        each(add)
 
 
-def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def add_command(
+    subparsers: Any, anywhere: argparse.ArgumentParser, name: str, run: Run, *, is_of_one: bool = True, **texts: str
+) -> argparse.ArgumentParser:
+    """Add a subcommand that needs a cluster. If it ``is_of_one`` ensemble, ``--name`` says which."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(name, parents=[anywhere], **texts)
+    parser.set_defaults(run=run)
+    if is_of_one:
+        parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
+    return parser
+
+
+def _add_init(add: AddCommand) -> None:
+    parser = add(
         "init",
-        parents=[anywhere],
+        _init,
         help="start an ensemble",
         description="Start an ensemble, which then runs as long as the Ray cluster does. Harmless if it runs "
         "already; settings that contradict it are an error. What is not given here comes from the environment: "
         "CONCOORD_STORAGE, CONCOORD_SESSION_TTL_S, and so on for every setting.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     for role, text in (
         ("replicas", "all but one may die; "),
         ("acceptors", "a minority may die; "),
@@ -131,7 +146,6 @@ def _add_init(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
     )
-    parser.set_defaults(run=_init)
 
 
 def _init(options: argparse.Namespace) -> int:
@@ -183,15 +197,14 @@ def _wait_for_nodes(wanted: int, config: Config, until_s: float) -> None:
         time.sleep(_NODE_POLL_INTERVAL_S)
 
 
-def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_status(add: AddCommand) -> None:
+    parser = add(
         "status",
-        parents=[anywhere],
+        _status,
         help="show the members of an ensemble",
         description="Show the members of an ensemble. The exit code is 1 if it has no leader, or no majority of its "
         "acceptors.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_options(parser)
     parser.add_argument(
         "--wait-ready",
@@ -207,7 +220,6 @@ def _add_status(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="also require that it survives the loss of N nodes",
     )
     add_timeout(parser, "--wait-ready waits so long")
-    parser.set_defaults(run=_status)
 
 
 def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
@@ -248,26 +260,12 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
     """Convert a status to a dictionary for JSON. Addresses become "host:port", and states and faults become text."""
 
     def plain(member: MemberStatus) -> dict[str, Any]:
-        fields = {field.name: getattr(member, field.name) for field in dataclasses.fields(member)}
         address = None if member.address is None else str(member.address)
-        return fields | {"address": address, "state": state_of(member)}
+        return dataclasses.asdict(member) | {"address": address, "state": state_of(member)}
 
-    fields: dict[str, Any] = {"name": status.name, "id": status.id, "epoch": status.epoch}
-    fields["voters"] = status.voters
-    fields["has_quorum"] = status.has_quorum
-    fields["quarantined"] = msgspec.to_builtins(status.quarantined)
-    fields["tolerates_node_failures"] = status.tolerates_node_failures
-    fields["tolerates_domain_failures"] = status.tolerates_domain_failures
-    fields["is_guest"] = status.is_guest
-    fields["is_ready"] = status.is_ready
-    fields["warnings"] = list(status.warnings)
-    fields["stays_on_head"] = status.stays_on_head
-    fields["nodes_kept_alive"] = list(status.nodes_kept_alive)
-    fields["archive_lag_s"] = status.archive_lag_s
-    fields["notes"] = list(status.notes)
-    fields["load"] = msgspec.to_builtins(status.load)
-    fields["problem"] = problem_of(status) or None
-    fields["faults"] = faults_of(status)
+    fields: dict[str, Any] = msgspec.to_builtins(status)
+    fields.update(has_quorum=status.has_quorum, is_ready=status.is_ready)
+    fields.update(problem=problem_of(status) or None, faults=faults_of(status))
     fields["leader"] = None if status.leader is None else plain(status.leader)
     for role in ("replicas", "acceptors", "registries", "gateways"):
         fields[role] = [plain(member) for member in getattr(status, role)]
@@ -354,16 +352,16 @@ def state_of(member: MemberStatus) -> str:
     return "serves"
 
 
-def _add_ls(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_ls(add: AddCommand) -> None:
+    parser = add(
         "ls",
-        parents=[anywhere],
+        _ls,
+        is_of_one=False,
         help="list the ensembles, or the objects of one",
         description="List the ensembles of the cluster; with --name, the named objects of that ensemble.",
     )
     parser.add_argument("--name", help="list the objects of this ensemble")
     add_options(parser)
-    parser.set_defaults(run=_ls)
 
 
 def _ls(options: argparse.Namespace) -> int:
@@ -389,17 +387,15 @@ def _names_as_text(names: dict[str, bool]) -> str:
     return "\n".join(printable(name) + "  (quarantined)" * is_quarantined for name, is_quarantined in names.items())
 
 
-def _add_resume(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_resume(add: AddCommand) -> None:
+    parser = add(
         "resume",
-        parents=[anywhere],
+        _resume,
         help="end the quarantine of an object",
         description="Let a quarantined object continue from its last good state, with the same code.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord status' shows it")
-    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     parser.add_argument("--discard-calls", action="store_true", help="lose the answered calls that cannot be replayed")
-    parser.set_defaults(run=_resume)
 
 
 def _resume(options: argparse.Namespace) -> int:
@@ -410,19 +406,17 @@ def _resume(options: argparse.Namespace) -> int:
     return 0
 
 
-def _add_ps(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_ps(add: AddCommand) -> None:
+    parser = add(
         "ps",
-        parents=[anywhere],
+        _ps,
         help="show who holds what, since when, and who waits for it",
         description="Show who holds which lock, semaphore or queue item, since when, from which line and with which "
         "fencing token, and who waits for it. Deadlocks come first, then the objects in which most calls wait. It "
         "costs the ensemble little.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_limit(parser)
     add_options(parser)
-    parser.set_defaults(run=_ps)
 
 
 def _ps(options: argparse.Namespace) -> int:
@@ -537,19 +531,17 @@ def _session(who: Holder | Waiting) -> str:
     return f"session {who.session}: {', '.join(filter(None, parts))}"
 
 
-def _add_inspect(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_inspect(add: AddCommand) -> None:
+    parser = add(
         "inspect",
-        parents=[anywhere],
+        _inspect,
         help="show one object: its class, methods, size and repr, who holds it and who waits in it",
         description="Show one object: its class and where that comes from, its methods, size and repr, who holds it "
         "and who waits in it. Its __repr__ runs on the leader.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
-    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     add_limit(parser)
     add_options(parser)
-    parser.set_defaults(run=_inspect)
 
 
 def _inspect(options: argparse.Namespace) -> int:
@@ -610,20 +602,16 @@ def _kind(flags: int) -> str:
     return "may wait" if flags & (MethodFlag.PARKS | MethodFlag.GUARDED) else ""
 
 
-def _add_resize(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_resize(add: AddCommand) -> None:
+    parser = add(
         "resize",
-        parents=[anywhere],
+        _resize,
         help="change how many acceptors and replicas there are",
         description="Change how many acceptors and replicas an ensemble has, while calls continue. Safe to repeat.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.add_argument("--replicas", type=int, metavar="N", help="default: as many as there are")
     parser.add_argument("--acceptors", type=int, metavar="N", help="default: as many as there are")
-    parser.add_argument(
-        "--timeout", type=float, default=120.0, metavar="SECONDS", help="wait for it so long; default: %(default)g"
-    )
-    parser.set_defaults(run=_resize)
+    add_timeout(parser, "wait for it so long")
 
 
 def _resize(options: argparse.Namespace) -> int:
@@ -637,10 +625,11 @@ def _resize(options: argparse.Namespace) -> int:
     return 0
 
 
-def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_drain(add: AddCommand) -> None:
+    parser = add(
         "drain",
-        parents=[anywhere],
+        _drain,
+        is_of_one=False,
         help="move all members off a node, and return when it may go",
         description="Move the members of all ensembles off a node while calls continue, and return when it may go. If "
         "no other node can take them, it may go once none of them leads and the others can do without them. An "
@@ -651,7 +640,6 @@ def _add_drain(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument("node", nargs="?", metavar="NODE", help="its id, IP address or host name; default: this node")
     parser.add_argument("--undo", action="store_true", help="let the node have members again")
     add_timeout(parser, "wait so long")
-    parser.set_defaults(run=_drain)
 
 
 def _drain(options: argparse.Namespace) -> int:
@@ -666,20 +654,19 @@ def _drain(options: argparse.Namespace) -> int:
     return 0
 
 
-def _add_kill_session(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_kill_session(add: AddCommand) -> None:
+    parser = add(
         "kill-session",
-        parents=[anywhere],
+        _kill_session,
         help="take from a process what it holds, as if it had died",
         description="End a session, as if its process had died: what it holds is released and goes to those who wait. "
         "The process itself goes on, and its calls fail with SessionExpired; end it first if you can. A fencing token "
         "is all that keeps it from writing on until then. On a terminal you are asked before.",
     )
     parser.add_argument("session", type=int, metavar="ID", help="its number, as 'concoord ps' shows it")
-    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask")
     parser.add_argument("--json", action="store_true", help="for programs: what was released, as JSON")
-    parser.set_defaults(run=_kill_session, watch=False)
+    parser.set_defaults(watch=False)
 
 
 def _kill_session(options: argparse.Namespace) -> int:
@@ -715,18 +702,16 @@ def _session_lines(uses: SessionUses, verb: str, waiting: str) -> str:
     return "\n".join(lines)
 
 
-def _add_shutdown(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_shutdown(add: AddCommand) -> None:
+    parser = add(
         "shutdown",
-        parents=[anywhere],
+        _shutdown,
         help="stop an ensemble, and forget its objects unless it has storage or an archive",
         description="Stop an ensemble. The Ray cluster goes on. With storage its data stay on the disks, and 'concoord "
         "init' with the same --storage starts it again. With an archive, any cluster can start it again. Without "
         "either, all of its objects are forgotten.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.add_argument("--force", action="store_true", help="stop even if the archive cannot be brought up to date")
-    parser.set_defaults(run=_shutdown)
 
 
 def _shutdown(options: argparse.Namespace) -> int:

@@ -14,11 +14,11 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-from concoord_ray.api import ensemble, recovery, restore_sources
+from concoord_ray.api import recovery, restore_sources
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.archive.listing import Contents, list_archives
 from concoord_ray.caller.ray_connection import connect
-from concoord_ray.cli.operate import add_options, add_timeout, columns, existing_plan, show
+from concoord_ray.cli.operate import AddCommand, add_command, add_options, add_timeout, columns, existing_plan, show
 from concoord_ray.cluster.initial_snapshot import OnProgress
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError
@@ -32,8 +32,8 @@ _SHOWN_SNAPSHOTS = 5
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     """Add the subcommands."""
-    for add in (_add_backup, _add_recover, _add_restore):
-        add(subparsers, anywhere)
+    for each in (_add_backup, _add_recover, _add_restore):
+        each(partial(add_command, subparsers, anywhere))
     _add_archive(subparsers)
 
 
@@ -76,19 +76,17 @@ def _add_at(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_backup(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_backup(add: AddCommand) -> None:
+    parser = add(
         "backup",
-        parents=[anywhere],
+        _backup,
         help="write the state of an ensemble to a file or a bucket",
         description="Write everything that an ensemble has acknowledged by now to one file of this machine, or to one "
         "object of a bucket, while calls continue. It is there as a whole or not at all. 'concoord recover --source' "
         "starts again from it.",
     )
     parser.add_argument("path", metavar="FILE_OR_URL", help="as in s3://team/monday; replaced if it is there")
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     add_timeout(parser, "give up after this long")
-    parser.set_defaults(run=_backup)
 
 
 def _backup(options: argparse.Namespace) -> int:
@@ -101,17 +99,16 @@ def _backup(options: argparse.Namespace) -> int:
     return 0
 
 
-def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_recover(add: AddCommand) -> None:
+    parser = add(
         "recover",
-        parents=[anywhere],
+        _recover,
         help="start again from what is left, from a backup, or from a moment in the past",
         description="Start again after a majority of the acceptors was lost for good, from the replica or the disk "
         "that has come furthest. Or go back to a backup, or to a moment in an archive; a healthy ensemble does that "
         "only with --force. What was acknowledged after that state is lost. Get new handles afterwards; fencing tokens "
         "are above all that were ever given.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
     parser.add_argument("--source", metavar="FILE_OR_URL", help="a backup, an archive, or the directory of a replica")
     _add_at(parser)
     parser.add_argument(
@@ -122,7 +119,6 @@ def _add_recover(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument("--archive", metavar="URL", help="the archive to write to; by default the old ensemble's")
     parser.add_argument("--force", action="store_true", help="recover although the ensemble does not need it")
     add_timeout(parser, "give up after this long")
-    parser.set_defaults(run=_recover)
 
 
 def _recover(options: argparse.Namespace) -> int:
@@ -137,10 +133,10 @@ def _recover(options: argparse.Namespace) -> int:
     return 0
 
 
-def _add_restore(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
-    parser = subparsers.add_parser(
+def _add_restore(add: AddCommand) -> None:
+    parser = add(
         "restore",
-        parents=[anywhere],
+        _restore,
         help="bring one object back as it was, beside the running others",
         description="Add a copy of one object, as it was at a moment in the ensemble's archive or in a backup. All "
         "other objects go on as they are. Nothing is held in the copy, and no call waits in it.",
@@ -149,9 +145,7 @@ def _add_restore(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     _add_at(parser)
     parser.add_argument("--to", metavar="NEW_NAME", help="by default its old name, which must be free")
     parser.add_argument("--source", metavar="FILE_OR_URL", help="a backup or an archive; by default the ensemble's")
-    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
     add_timeout(parser, "give up after this long")
-    parser.set_defaults(run=_restore)
 
 
 def _restore(options: argparse.Namespace) -> int:

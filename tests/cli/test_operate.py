@@ -139,7 +139,7 @@ def test_the_status_names_nodes_that_cannot_scale_down_and_is_still_ready() -> N
     status = dataclasses.replace(STATUS, nodes_kept_alive=("a",), notes=("members keep node a from scaling down.",))
     assert "Note: members keep node a from scaling down." in status_as_text(status).splitlines()
     plain = status_as_plain(status)
-    assert (plain["is_ready"], plain["stays_on_head"], plain["nodes_kept_alive"]) == (True, False, ["a"])
+    assert (plain["is_ready"], plain["stays_on_head"], plain["nodes_kept_alive"]) == (True, False, ("a",))
 
 
 def test_the_columns_are_aligned() -> None:
