@@ -34,7 +34,7 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
 from concoord_ray.protocol.messages import Request
 from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index
-from concoord_ray.roles.messaging import Messenger, exit_broken
+from concoord_ray.roles.messaging import Messenger
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
 logger = logging.getLogger(__name__)
@@ -205,11 +205,6 @@ class GatewayRole(LeaderClient):
         session = self._dying.pop(ending.seq)
         if isinstance(ending, Failed):  # No leader: retry.
             self._client_died(session)
-
-    @override
-    def broken(self, error: BaseException) -> None:
-        """Exit. Ray restarts the actor and runs the unfinished tasks again."""
-        exit_broken(self.messenger.me, error)
 
     def _mailbox(self, key: str) -> _Mailbox:
         return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _Mailbox(time.monotonic()))

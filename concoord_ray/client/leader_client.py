@@ -12,7 +12,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, Moved, ProcessInfo
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
 from concoord_ray.roles.messaging import SILENT_AFTER_S, MessageHandler, Messenger
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
@@ -157,11 +157,3 @@ class LeaderClient(MessageHandler):
         self.requests.tick(now_s)
         self.messenger.is_leaderless = self.requests.leaderless_s(now_s) > SILENT_AFTER_S
         self.perform()
-
-    @override
-    def broken(self, error: BaseException) -> None:
-        raise error
-
-    @override
-    def report(self, report: MemberReport) -> MemberReport:
-        return report

@@ -11,16 +11,13 @@ import contextlib
 import threading
 from concurrent.futures import Future
 
-from typing_extensions import override
-
 from concoord_ray.cluster.actors import Key, RayDiscovery
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.net.sockets import new_event_loop
-from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.member_directory import Directory, MemberReport
-from concoord_ray.roles.messaging import MessageHandler, Messenger, exit_broken
-from concoord_ray.roles.wire import WireMessage
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.member_directory import MemberReport
+from concoord_ray.roles.messaging import MessageHandler, Messenger
 
 
 class DirectoryWatch(MessageHandler):
@@ -30,12 +27,12 @@ class DirectoryWatch(MessageHandler):
         self.plan = plan
         self._is_closed: Future[None] = Future()
         boot = plan.boot(Role.CLIENT, 0)
-        self._messenger = Messenger(boot, None, RayDiscovery(boot), self)
+        self.messenger = Messenger(boot, None, RayDiscovery(boot), self)
         threading.Thread(target=self._run, name="concoord-directory", daemon=True).start()
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
-        listed, members = self._messenger.listed, layout.members(self.plan.config)
+        listed, members = self.messenger.listed, layout.members(self.plan.config)
         return {
             (each.member.role, each.member.index): each
             for each in listed.members
@@ -51,31 +48,6 @@ class DirectoryWatch(MessageHandler):
     def _run(self) -> None:
         with contextlib.closing(new_event_loop()) as loop:
             asyncio.set_event_loop(loop)
-            loop.run_until_complete(self._messenger.start())
+            loop.run_until_complete(self.messenger.start())
             loop.run_until_complete(asyncio.wrap_future(self._is_closed, loop=loop))
-            loop.run_until_complete(self._messenger.stop())
-
-    @override
-    def broken(self, error: BaseException) -> None:
-        exit_broken(self._messenger.me, error)
-
-    @override
-    def report(self, report: MemberReport) -> MemberReport:
-        return report
-
-    # The messenger keeps the directory, and nothing else is of interest here.
-
-    @override
-    def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
-
-    @override
-    def connected(self, member: Member) -> None: ...
-
-    @override
-    def disconnected(self, member: Member) -> None: ...
-
-    @override
-    def directory_changed(self, directory: Directory) -> None: ...
-
-    @override
-    def tick(self, now_s: float) -> None: ...
+            loop.run_until_complete(self.messenger.stop())

@@ -138,33 +138,7 @@ class DurableStorage:
     The database stores the acceptor's ``incarnation``, so a restarted acceptor that opens it is the same member.
     """
 
-    def __init__(
-        self,
-        path: Path,
-        account: _Account,
-        identity: DataIdentity,
-        database: Database,
-        mark: Watermark,
-        lock: DirectoryLock,
-        opened: ExitStack,
-    ) -> None:
-        """Wrap the database and the watermark that ``open`` has opened and verified. Call ``open`` instead."""
-        self.incarnation = identity.incarnation
-        self._path = path
-        self._account = account
-        self._database = database
-        self._watermark = mark
-        self._identity = identity
-        self._lock = lock
-        self._opened = opened
-        self._failure: Exception | None = None
-        self._is_closed = False
-        #: Whether a checkpoint has just run, so that the next commit begins a new write-ahead log.
-        self._is_log_new = False
-        self._is_purging = True  # An earlier process may have left truncated rows.
-
-    @classmethod
-    def open(cls, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> DurableStorage:
+    def __init__(self, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> None:
         """Open a member's database. If the directory has none, create it with the given new ``incarnation``.
 
         Raises ``StorageBusy`` if another process has locked the directory, ``StorageError`` if some of the data are
@@ -172,25 +146,30 @@ class DurableStorage:
         damaged or belong to two incarnations; the caller can then call ``set_aside`` and start without them.
         """
         asked = DataIdentity(ensemble, role, index, incarnation)
-        path = directory / FILE_NAME
+        self._path = path = directory / FILE_NAME
         with machine_faults(directory), ExitStack() as opened:
             make_directory(directory)
-            lock = DirectoryLock(directory)
-            opened.callback(lock.release)
+            self._lock = DirectoryLock(directory)
+            opened.callback(self._lock.release)
             mark = _served_mark(path) or _create(path, asked)
-            account = _verified(path)
+            self._account = account = _verified(path)
             _refuse_strangers(directory, asked, account.identity, mark.identity)
             _check_mark(path, account.identity, account.commit, mark)
-            database = Database(path)
-            opened.callback(database.close)
-            watermark = Watermark(directory, mark.identity)
-            opened.callback(watermark.close)
+            self._database = opened.enter_context(closing(Database(path)))
+            self._watermark = opened.enter_context(closing(Watermark(directory, mark.identity)))
             account.commit += 1
             with explained(path):  # Find out now whether the data can be written.
-                database.write([to_row(account.totals())])
-            watermark.raise_to(account.commit)
-            watermark.sync()
-            return cls(path, account, mark.identity, database, watermark, lock, opened.pop_all())
+                self._database.write([to_row(account.totals())])
+            self._watermark.raise_to(account.commit)
+            self._watermark.sync()
+            self._opened = opened.pop_all()
+        self.incarnation = mark.identity.incarnation
+        self._identity = mark.identity
+        self._failure: Exception | None = None
+        self._is_closed = False
+        #: Whether a checkpoint has just run, so that the next commit begins a new write-ahead log.
+        self._is_log_new = False
+        self._is_purging = True  # An earlier process may have left truncated rows.
 
     @property
     def directory(self) -> Path:
@@ -224,7 +203,7 @@ class DurableStorage:
             raise StorageError(f"{directory} was moved, or other files have taken its place")
         copy = directory.with_name(f"{directory.name}.copy")
         shutil.rmtree(copy, ignore_errors=True)
-        with closing(self.open(copy, **msgspec.structs.asdict(self._identity))) as storage:
+        with closing(type(self)(copy, **msgspec.structs.asdict(self._identity))) as storage:
             storage.append([*([] if metadata is None else [metadata]), *self.load()])
         return copy
 
@@ -240,7 +219,7 @@ class DurableStorage:
                 set_aside(self.directory, "incomplete")
             copy.rename(self.directory)
             sync_directory(self.directory.parent)
-        return self.open(self.directory, **msgspec.structs.asdict(self._identity))
+        return type(self)(self.directory, **msgspec.structs.asdict(self._identity))
 
     def load(self) -> list[Record]:
         """Return the records, in an order in which an acceptor can replay them. Raises ``StorageCorrupt``."""
@@ -377,7 +356,7 @@ class Votes(msgspec.Struct, frozen=True):
 def read_votes(directory: Path) -> Votes | None:
     """Read a summary of the acceptor's database in a directory. Returns None if nothing was ever stored there.
 
-    Changes nothing and takes no lock. Damaged data raise the same errors as in ``DurableStorage.open``. These errors
+    Changes nothing and takes no lock. Damaged data raise the same errors as in ``DurableStorage``. These errors
     may also be raised if an acceptor is writing at the same time.
     """
     path = directory / FILE_NAME

@@ -66,6 +66,8 @@ _SEED = "seed-"
 #: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are kept.
 _ASIDE = ".corrupt"
 _KEPT_ASIDE = 4
+#: How many sound snapshot files are kept.
+_KEPT = 2
 
 
 class OtherFormat(StorageError):
@@ -444,16 +446,13 @@ class SnapshotFiles:
     One thread at a time may write snapshots. Another thread may check the files, and call ``lock_again``.
     """
 
-    def __init__(self, directory: Path, *, ensemble: str, keep: int = 2) -> None:
+    def __init__(self, directory: Path, *, ensemble: str) -> None:
         """Create or open the directory, and remove partial files that a crash has left.
 
         Raises ``StorageBusy`` if another process has locked it, ``StorageFailed`` if the machine is at fault.
         """
-        if keep < 1:
-            raise ConfigurationError(f"keep={keep}: keep at least one snapshot.")
-        self._directory = directory
+        self.directory = directory
         self._ensemble = ensemble
-        self._keep = keep
         #: The snapshot file that was last written or read.
         self._last: Path | None = None
         with machine_faults(directory), ExitStack() as opened:
@@ -466,24 +465,19 @@ class SnapshotFiles:
             opened.pop_all()
 
     @property
-    def directory(self) -> Path:
-        """The directory of the files."""
-        return self._directory
-
-    @property
     def reach(self) -> int:
         """The slot of the newest snapshot file, even if that file is damaged. -1 if there is none."""
-        return max(map(slot_of, self._newest_first()[:1]), default=-1)
+        return max(map(slot_of, newest_first(self.directory)[:1]), default=-1)
 
     @property
     def oldest_slot(self) -> int:
-        """The slot of the oldest snapshot, or 0 while there are fewer than ``keep`` snapshots.
+        """The slot of the oldest snapshot, or 0 while there are fewer than ``_KEPT`` snapshots.
 
         The log below this slot is no longer needed.
         """
-        with machine_faults(self._directory):
-            found = self._newest_first()
-        return slot_of(found[-1]) if len(found) >= self._keep else 0
+        with machine_faults(self.directory):
+            found = newest_first(self.directory)
+        return slot_of(found[-1]) if len(found) >= _KEPT else 0
 
     @property
     def is_intact(self) -> bool:
@@ -494,44 +488,44 @@ class SnapshotFiles:
     def lock_again(self) -> None:
         """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
         self._last = None
-        with machine_faults(self._directory):
+        with machine_faults(self.directory):
             if not self._lock.is_in_place():
-                make_directory(self._directory)
-                lost, self._lock = self._lock, DirectoryLock(self._directory)
+                make_directory(self.directory)
+                lost, self._lock = self._lock, DirectoryLock(self.directory)
                 lost.release()
-            (self._directory / HAS_BEGUN).touch()
+            (self.directory / HAS_BEGUN).touch()
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
-        """Write the snapshot at ``slot`` durably, and delete all but the newest ``keep``. Raises ``StorageFailed``."""
-        path = snapshot_path(self._directory, slot)
+        """Write the snapshot at ``slot`` durably, and delete all but the newest ``_KEPT``. Raises ``StorageFailed``."""
+        path = snapshot_path(self.directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
         self._last = path
-        with machine_faults(self._directory):
-            for old in self._newest_first()[self._keep :]:
+        with machine_faults(self.directory):
+            for old in newest_first(self.directory)[_KEPT:]:
                 old.unlink()
         return path
 
     def write_seed(self, slot: int, data: bytes) -> None:
         """Write the snapshot that the ensemble is to begin with, durably. Raises ``StorageFailed``."""
-        write_file(self._directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
+        write_file(self.directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
 
     def adopt_seed(self) -> None:
         """Rename the file from ``write_seed`` to an ordinary snapshot file. Raises ``StorageFailed``.
 
         Call this once the ensemble's first view is decided.
         """
-        with machine_faults(self._directory):
-            for path in filter(is_seed, self._newest_first()):
-                path.rename(snapshot_path(self._directory, slot_of(path)))
-                sync_directory(self._directory)
+        with machine_faults(self.directory):
+            for path in filter(is_seed, newest_first(self.directory)):
+                path.rename(snapshot_path(self.directory, slot_of(path)))
+                sync_directory(self.directory)
 
     def begin(self, known: tuple[int, bytes] | None = None) -> tuple[int, bytes] | None:
         """Record that the first view is decided, and return the ``newest`` snapshot, unless that is ``known``."""
         self.adopt_seed()
-        with machine_faults(self._directory):
-            (self._directory / HAS_BEGUN).touch()
+        with machine_faults(self.directory):
+            (self.directory / HAS_BEGUN).touch()
         if known is not None:
-            self._last = snapshot_path(self._directory, known[0])
+            self._last = snapshot_path(self.directory, known[0])
         return known or self.newest()
 
     def newest(self) -> tuple[int, bytes] | None:
@@ -539,7 +533,7 @@ class SnapshotFiles:
 
         Raises ``StorageError`` if that snapshot is another ensemble's, or was written by another Python version.
         """
-        for path in self._newest_first():
+        for path in newest_first(self.directory):
             try:
                 header, data = read_file(path)
                 _check_name(path, header)
@@ -564,16 +558,13 @@ class SnapshotFiles:
         """Unlock the directory."""
         self._lock.release()
 
-    def _newest_first(self) -> list[Path]:
-        return newest_first(self._directory)
-
     def _set_aside(self, path: Path) -> Path:
         aside = path.with_name(path.name + _ASIDE)
         with machine_faults(path):
             path.rename(aside)
-            for old in sorted(self._directory.glob(f"snapshot-*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
+            for old in sorted(self.directory.glob(f"snapshot-*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
                 old.unlink()
-            sync_directory(self._directory)
+            sync_directory(self.directory)
         return aside
 
     def _refuse_strangers(self, path: Path, header: FileHeader) -> None:

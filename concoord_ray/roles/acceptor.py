@@ -28,7 +28,7 @@ from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
+from concoord_ray.roles.member_directory import Boot, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.messaging import MessageHandler, Messenger, PeerSender, begin_again_if_free
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
 from concoord_ray.roles.wire import WireMessage
@@ -136,9 +136,8 @@ class AcceptorRole(MessageHandler):
         """Join the first view. Later views come with the phase 1 messages of their leaders."""
         view = await self._discovery.view()
         if self._commits is not None and self._lacks_metadata:
-            self._commits.submit(
-                [metadata_of(self.messenger.boot, view)], lambda: None
-            )  # No later answer is sent before the metadata is durable.
+            # No later answer is sent before the metadata is durable.
+            self._commits.submit([metadata_of(self.messenger.boot, view)], lambda: None)
             self._lacks_metadata = False
         if self._core.view is not None or self._core.join(view):
             self._perform()
@@ -175,16 +174,8 @@ class AcceptorRole(MessageHandler):
         self._peer_sender.send(sends, time.monotonic())
 
     @override
-    def connected(self, member: Member) -> None:
-        pass
-
-    @override
     def disconnected(self, member: Member) -> None:
         self._peer_sender.disconnected(member)
-
-    @override
-    def directory_changed(self, directory: Directory) -> None:
-        pass
 
     @override
     def tick(self, now_s: float) -> None:
@@ -362,7 +353,7 @@ def _open_storage(boot: Boot) -> DurableStorage:
     """Open the acceptor's database. If it is corrupt, rename its directory, and start as a new acceptor."""
 
     def opened(directory: Path) -> DurableStorage:
-        return DurableStorage.open(
+        return DurableStorage(
             directory, ensemble=boot.ensemble, role=boot.role, index=boot.index, incarnation=secrets.randbits(63)
         )
 

@@ -124,8 +124,10 @@ async def begin_again_if_free(messenger: Messenger, mine: Path, has_begun: Calla
             )
 
 
-class MessageHandler(Protocol):
-    """The callbacks that a role implements for its ``Messenger``."""
+class MessageHandler:
+    """Base of the roles and clients: the callbacks of their ``Messenger``. By default they ignore its events."""
+
+    messenger: Messenger
 
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         """Handle the messages of one read from a connection."""
@@ -144,9 +146,11 @@ class MessageHandler(Protocol):
 
     def report(self, report: MemberReport) -> MemberReport:
         """Fill in the role's own fields of a report for the registries, and return the report."""
+        return report
 
     def broken(self, error: BaseException) -> None:
-        """Stop the role: its own code, its disk, or one of its tasks has failed."""
+        """Stop the role: its own code, its disk, or one of its tasks has failed. By default the process ends."""
+        exit_broken(self.messenger.me, error)
 
 
 class Messenger(PeerHandler):

@@ -77,22 +77,6 @@ class RegistryRole(MessageHandler):
             del self._members[key], self._heard_at_s[key]
             self._push_soon()
 
-    @override
-    def directory_changed(self, directory: Directory) -> None:
-        """Ignore other registries' directories: members report to this registry too."""
-
-    @override
-    def tick(self, now_s: float) -> None:
-        pass
-
-    @override
-    def broken(self, error: BaseException) -> None:
-        exit_broken(self.messenger.me, error)
-
-    @override
-    def report(self, report: MemberReport) -> MemberReport:
-        return report
-
     def _take(self, report: MemberReport) -> None:
         key = (report.member.role, report.member.index)
         known = self._members.get(key)

@@ -29,7 +29,7 @@ def opened(
     directory: Path, *, ensemble: str = "e", role: Role = Role.ACCEPTOR, index: int = 0, incarnation: int = INCARNATION
 ) -> Iterator[DurableStorage]:
     """Open the storage of a member, by default acceptor 0 of ensemble "e", and close it at the end."""
-    storage = DurableStorage.open(directory, ensemble=ensemble, role=role, index=index, incarnation=incarnation)
+    storage = DurableStorage(directory, ensemble=ensemble, role=role, index=index, incarnation=incarnation)
     try:
         yield storage
     finally:

@@ -20,8 +20,8 @@ from tests.disk.pieces import flipped
 
 
 @contextmanager
-def opened(directory: Path, ensemble: str = "e", keep: int = 2) -> Iterator[SnapshotFiles]:
-    files = SnapshotFiles(directory, ensemble=ensemble, keep=keep)
+def opened(directory: Path, ensemble: str = "e") -> Iterator[SnapshotFiles]:
+    files = SnapshotFiles(directory, ensemble=ensemble)
     try:
         yield files
     finally:
@@ -133,19 +133,15 @@ def test_the_newest_snapshot_is_read_and_the_oldest_are_deleted(tmp_path: Path) 
             assert files.write(slot, b"at %d" % slot) == data / name(slot)
             assert files.newest() == (slot, b"at %d" % slot)
         assert names(data) == [name(10), name(100)]
-    with opened(data, keep=1) as files:
+    with opened(data) as files:
         assert files.newest() == (100, b"at 100")
-        files.write(101, b"at 101")
-        assert names(data) == [name(101)]
-    with pytest.raises(ConfigurationError, match="keep=0"):
-        SnapshotFiles(data, ensemble="e", keep=0)
 
 
 def test_damaged_snapshots_are_set_aside_and_the_previous_one_is_read(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with opened(tmp_path, keep=3) as files:
-        for slot in (1, 2, 3):
+    with opened(tmp_path) as files:
+        for slot in (1, 2):
             files.write(slot, b"at %d" % slot)
         (tmp_path / name(3)).write_bytes(b"torn")
         (tmp_path / name(2)).write_bytes((tmp_path / name(1)).read_bytes())

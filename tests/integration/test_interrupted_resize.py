@@ -26,7 +26,7 @@ def data_of(root: Path, index: int) -> DurableStorage:
     """Open the data of an acceptor, once its process has ended."""
     directory = root / f"acceptor-{index}"
     until(lambda: not is_locked(directory))
-    return DurableStorage.open(directory, ensemble=root.name, role=Role.ACCEPTOR, index=index, incarnation=100 + index)
+    return DurableStorage(directory, ensemble=root.name, role=Role.ACCEPTOR, index=index, incarnation=100 + index)
 
 
 def choose_view(root: Path, before: Sequence[int], after: Sequence[int]) -> View:

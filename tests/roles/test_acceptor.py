@@ -72,7 +72,7 @@ def test_an_acceptor_with_a_view_first_writes_a_missing_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     it = boot(Role.ACCEPTOR, storage=str(tmp_path))
-    before = DurableStorage.open(
+    before = DurableStorage(
         it.data_directory(), ensemble=it.ensemble, role=Role.ACCEPTOR, index=it.index, incarnation=7
     )
     before.append([Joined(View(0, (Member(Role.ACCEPTOR, it.index, 7),), (0,)))])

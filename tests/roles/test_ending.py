@@ -17,7 +17,7 @@ from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.messages import Leading
 from concoord_ray.roles import messaging
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messaging import FailStop, Messenger
+from concoord_ray.roles.messaging import FailStop, MessageHandler, Messenger
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
 from tests.integration.waiting import until_async
@@ -34,8 +34,8 @@ class Bug(Exception):
     """An unexpected error."""
 
 
-class Fragile:
-    """Implements ``roles.messaging.MessageHandler``: fails in one of its steps."""
+class Fragile(MessageHandler):
+    """Fails in one of its steps."""
 
     def __init__(self, where: str) -> None:
         self._where = where

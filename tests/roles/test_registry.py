@@ -13,10 +13,9 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import messaging
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo
-from concoord_ray.roles.messaging import Messenger
+from concoord_ray.roles.member_directory import ProcessInfo
+from concoord_ray.roles.messaging import MessageHandler, Messenger
 from concoord_ray.roles.registry import RegistryRole
-from concoord_ray.roles.wire import WireMessage
 from tests.integration.waiting import until_async
 from tests.support.roles import boot, process_info
 
@@ -52,19 +51,6 @@ class Ray:
             return {}
         report = self.registry.messenger.own_report()
         return {0: (report.address, report.member.incarnation)}
-
-
-class Idle:
-    """Implements ``roles.messaging.MessageHandler``: a member that does nothing."""
-
-    def receive(self, source: Member, messages: list[WireMessage]) -> None: ...
-    def connected(self, member: Member) -> None: ...
-    def disconnected(self, member: Member) -> None: ...
-    def directory_changed(self, directory: Directory) -> None: ...
-    def tick(self, now_s: float) -> None: ...
-    def broken(self, error: BaseException) -> None: ...
-    def report(self, report: MemberReport) -> MemberReport:
-        return report
 
 
 async def a_registry(ray: Ray) -> RegistryRole:
@@ -160,7 +146,7 @@ async def test_a_registry_ends_when_ray_has_started_another(ray: Ray, monkeypatc
 async def test_a_gateway_stops_dialling_a_stopped_replica(ray: Ray) -> None:
     """But not at once if the registry is new, and may not know the replica yet."""
     registry = await a_registry(ray)
-    replica = Messenger(boot(Role.REPLICA), PLACE, ray, Idle())
+    replica = Messenger(boot(Role.REPLICA), PLACE, ray, MessageHandler())
     await replica.start()
     gateway = GatewayRole(boot(Role.GATEWAY), PLACE, ray)
     await gateway.start()

@@ -116,12 +116,9 @@ class WatchedAcceptor(Acceptor):
 class WatchedStorage(DurableStorage):
     """The files of an acceptor. The death of its process leaves them as they are."""
 
-    @classmethod
-    def open(cls, *arguments: Any, **more: Any) -> WatchedStorage:
-        storage = super().open(*arguments, **more)
-        assert isinstance(storage, WatchedStorage)
-        Process.current.at_exit.append(storage.die)
-        return storage
+    def __init__(self, *arguments: Any, **more: Any) -> None:
+        super().__init__(*arguments, **more)
+        Process.current.at_exit.append(self.die)
 
     def append(self, records: Sequence[Stored]) -> None:
         super().append(records)

@@ -445,7 +445,7 @@ class RealDisk:
 
     def _opened(self, fresh: Member) -> DurableStorage:
         with self.scale.applied():
-            return DurableStorage.open(
+            return DurableStorage(
                 self._directory, ensemble="e", role=fresh.role, index=fresh.index, incarnation=fresh.incarnation
             )
 

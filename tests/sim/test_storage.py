@@ -107,7 +107,7 @@ def data() -> Iterator[Path]:
 
 def opened_in(fault: StorageFault, directory: Path) -> DurableStorage:
     with opening_with(fault):
-        return DurableStorage.open(directory, ensemble="e", role=Role.ACCEPTOR, index=0, incarnation=1)
+        return DurableStorage(directory, ensemble="e", role=Role.ACCEPTOR, index=0, incarnation=1)
 
 
 @pytest.fixture(params=["data", "nothing", "half created", "half created, with all but the word for it"])
