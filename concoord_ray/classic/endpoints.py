@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import logging
 import threading
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from concoord_ray.client.client import Client
-from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
+from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.pickling.values import encode_arguments, encode_class
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
@@ -105,13 +104,7 @@ class Listing:
     def __init__(
         self, client: Callable[[], Client], host: str, port: int, object_name: str = "", domain: str = ""
     ) -> None:
-        """List the address. Raises ConfigurationError unless ``host`` is an IP address that clients can dial."""
-        try:
-            is_dialable = not ipaddress.ip_address(host).is_unspecified
-        except ValueError:
-            is_dialable = False
-        if not is_dialable:
-            raise ConfigurationError(f"host={host!r}: list an IP address that clients can dial.")
+        """List the address. ``host`` is an IP address that clients can dial, and so no wildcard."""
         self._client = client
         self._served = Served(host, port, object_name, domain)
         self._is_closed = threading.Event()

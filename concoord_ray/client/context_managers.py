@@ -23,7 +23,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -454,21 +454,13 @@ def _add_note(error: BaseException, note: str) -> None:
 # Methods that run in the caller's process, by means of the object's other methods.
 
 
-class _TimeLeft:
-    """The time that is left of a timeout. The timeout starts with the first wait."""
-
-    def __init__(self, timeout: float | None) -> None:
-        self._timeout = timeout
-        self._until_s: float | None = None
-
-    def left_s(self) -> float | None:
-        """Return the seconds left, None without a timeout."""
-        if self._timeout is None:
-            return None
-        now_s = time.monotonic()
-        if self._until_s is None:
-            self._until_s = now_s + self._timeout
-        return self._until_s - now_s
+def _timeouts(timeout: float | None) -> Iterator[float | None]:
+    """Yield the timeout for each of several waits that share ``timeout``, which starts with the first of them."""
+    while timeout is None:
+        yield None
+    until_s = time.monotonic() + timeout
+    while (left_s := until_s - time.monotonic()) > 0:
+        yield left_s
 
 
 class WaitFor:
@@ -479,20 +471,17 @@ class WaitFor:
 
     def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
-        (client, make), deadline = self._condition.concoord_caller(), _TimeLeft(timeout)
+        client, make = self._condition.concoord_caller()
         result = predicate()
-        while not result:
-            left_s = deadline.left_s()
-            if left_s is not None and left_s <= 0:
+        for left_s in () if result else _timeouts(timeout):
+            is_notified = client.call(make("wait", (), {"timeout": left_s}), flags=PARKS, wait_s=seconds_of(left_s))
+            if (result := predicate()) or is_notified is False:
                 break
-            if client.call(make("wait", (), {"timeout": left_s}), flags=PARKS, wait_s=seconds_of(left_s)) is False:
-                return predicate()
-            result = predicate()
         return result
 
     def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
         """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
-        return self._loop(*self._condition.concoord_caller(), predicate, _TimeLeft(timeout), calling_line())
+        return self._loop(*self._condition.concoord_caller(), predicate, timeout, calling_line())
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
@@ -502,17 +491,14 @@ class WaitFor:
         )
 
     async def _loop(
-        self, client: Client, make: MakeCall, predicate: Callable[[], Any], deadline: _TimeLeft, line: SourceLine
+        self, client: Client, make: MakeCall, predicate: Callable[[], Any], timeout: float | None, line: SourceLine
     ) -> Any:
         result = await _value(predicate)
-        while not result:
-            left_s = deadline.left_s()
-            if left_s is not None and left_s <= 0:
-                break
+        for left_s in () if result else _timeouts(timeout):
             wait = make("wait", (), {"timeout": left_s})
-            if await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s), line=line) is False:
-                return await _value(predicate)
-            result = await _value(predicate)
+            is_notified = await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s), line=line)
+            if (result := await _value(predicate)) or is_notified is False:
+                break
         return result
 
 

@@ -329,11 +329,6 @@ class RequestSender:
         self._busy_since_s: float | None = None
 
     @property
-    def unanswered(self) -> int:
-        """Number of unanswered requests."""
-        return len(self._pending)
-
-    @property
     def in_the_way(self) -> str:
         """The slow method that holds up other calls, as last reported by the leader; empty if there is none."""
         return self._in_the_way.get(self.leader, "")

@@ -19,7 +19,7 @@ import os
 import threading
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Union, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
 
 import msgspec
 import ray
@@ -195,6 +195,7 @@ def _present() -> list[tuple[str, str]]:
 
 #: A member as Ray knows it: its role and index; for a gateway, its role and node id.
 Key = tuple[Role, Union[int, str]]
+_K = TypeVar("_K", bound=Key)
 #: A function that creates the reconciler if there is none. Registries call this function regularly.
 Revive = Callable[[Plan], object]
 
@@ -294,18 +295,9 @@ class Described(NamedTuple):
 
 def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIMEOUT_S) -> Described:
     """Ask members through Ray for their reports; leave out those that do not answer in time."""
-    refs: dict[Any, Key] = {}
-    for role, index in members:
-        try:
-            actor = ray.get_actor(plan.actor_name(role, index), namespace=NAMESPACE)
-        except ValueError:  # No such actor: not created yet, or gone for good.
-            continue
-        refs[actor.describe.remote()] = (role, index)
+    refs = {actor.describe.remote(): member for member, actor in find_members(plan, members).items()}
     described = Described({}, {})
-    if not refs:
-        return described
-    ready, _ = ray.wait(list(refs), num_returns=len(refs), timeout=timeout_s)
-    for ref in ready:
+    for ref in wait(list(refs), timeout_s):
         try:
             said = _decode_described(ray.get(ref))
         except ray.exceptions.RayTaskError as error:
@@ -673,6 +665,11 @@ def find_actor(actor_name: str) -> Any:
         return None
 
 
+def find_members(plan: Plan, members: Iterable[_K]) -> dict[_K, Any]:
+    """Return the actors of these members, without those that are not created yet, or gone for good."""
+    return {member: actor for member in members if (actor := find_actor(plan.actor_name(*member))) is not None}
+
+
 class _PlacementGroup(NamedTuple):
     """A placement group that should exist."""
 
@@ -765,10 +762,9 @@ def save_storage(plan: Plan) -> None:
     Members that do not answer are skipped. The acceptors' disks have the acknowledged slots in any case.
     """
     members = [member for member in running_members(plan) if member[0] is not Role.REGISTRY]
-    found = {member: actor for member in members if (actor := find_actor(plan.actor_name(*member))) is not None}
     asked = {
         (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
-        for (role, _), actor in found.items()
+        for (role, _), actor in find_members(plan, members).items()
     }
     slot, answering = 0, []
     for ref in wait(list(asked), _STOP_SERVING_TIMEOUT_S):
@@ -786,10 +782,10 @@ def delete_temp_data(plan: Plan) -> None:
     This waits only briefly for members that do not answer.
     """
     members = [] if plan.config.storage else sorted(running_members(plan))
-    found = [find_actor(plan.actor_name(role, index)) for role, index in members if role is not Role.REGISTRY]
+    found = find_members(plan, (member for member in members if member[0] is not Role.REGISTRY)).values()
     # All stop first: a member that still runs would take the loss of its files for a fault of the disk.
-    wait([actor.stop.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
-    wait([actor.delete_temp_data.remote(of_all=True) for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
+    wait([actor.stop.remote() for actor in found], DESCRIBE_TIMEOUT_S)
+    wait([actor.delete_temp_data.remote(of_all=True) for actor in found], DESCRIBE_TIMEOUT_S)
 
 
 def wait(refs: list[Any], timeout_s: float) -> list[Any]:
@@ -810,8 +806,7 @@ def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, revi
 
 def announce_view(plan: Plan, members: Sequence[Key]) -> None:
     """Tell members that the first view is decided. A member that misses the message finds out by polling."""
-    found = [find_actor(plan.actor_name(*member)) for member in members]
-    wait([actor.announce_view.remote() for actor in found if actor is not None], DESCRIBE_TIMEOUT_S)
+    wait([actor.announce_view.remote() for actor in find_members(plan, members).values()], DESCRIBE_TIMEOUT_S)
 
 
 _spared: set[str] = set()
@@ -854,10 +849,8 @@ def snapshot_of(plan: Plan, index: int, applied_slot: int, timeout_s: float) -> 
 
     Raises ``RayError`` if no snapshot arrives in time, ConfigurationError if there is no such replica.
     """
-    try:
-        actor = ray.get_actor(plan.actor_name(Role.REPLICA, index), namespace=NAMESPACE)
-    except ValueError as error:
-        raise ConfigurationError(f"Replica {index} of the ensemble {plan.name!r} is gone.") from error
+    if (actor := find_actor(plan.actor_name(Role.REPLICA, index))) is None:
+        raise ConfigurationError(f"Replica {index} of the ensemble {plan.name!r} is gone.")
     data: bytes = ray.get(actor.snapshot.remote(applied_slot), timeout=timeout_s)
     return data
 

@@ -49,7 +49,7 @@ def find_report(plan: Plan) -> ArchiveReport | None:
 
 def tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
     """Call a method of every replica without waiting for it, and return the number of replicas."""
-    found = [actor for member in _replicas(plan) if (actor := actors.find_actor(plan.actor_name(*member))) is not None]
+    found = actors.find_members(plan, _replicas(plan)).values()
     for actor in found:
         getattr(actor, method).remote(*arguments)
     return len(found)

@@ -106,26 +106,11 @@ class Plan(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, boot: Boot) -> Plan:
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
-        identity = boot.name, boot.ensemble, boot.secret, boot.config, boot.generation, boot.run_id
-        return cls(*identity, None, boot.replaced, boot.data_name, boot.first_run_id, boot.is_first)
+        return cls(**{name: getattr(boot, name) for name in _IN_BOOT})
 
     def boot(self, role: Role, index: int) -> Boot:
         """Return the arguments with which a member's process is started."""
-        return Boot(
-            self.name,
-            self.ensemble,
-            self.secret,
-            self.config,
-            role,
-            index,
-            NAMESPACE,
-            self.generation,
-            self.run_id,
-            self.replaced,
-            self.data_name,
-            self.first_run_id,
-            self.is_first,
-        )
+        return Boot(role=role, index=index, namespace=NAMESPACE, **{name: getattr(self, name) for name in _IN_BOOT})
 
     @property
     def clients_id(self) -> str:
@@ -159,6 +144,10 @@ class Plan(msgspec.Struct, frozen=True):
     def has_group(self, group_name: str) -> bool:
         """Return whether the name of a placement group belongs to this run."""
         return f"{group_name}:".startswith(f"{self.group_name}:")
+
+
+#: The fields of a ``Plan`` that every process of the run gets.
+_IN_BOOT = set(Plan.__struct_fields__).intersection(Boot.__struct_fields__)
 
 
 class Phase(str, enum.Enum):

@@ -5,7 +5,6 @@ Between the start and the stop, only the ensemble's reconciler starts and stops 
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
@@ -250,12 +249,8 @@ def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
     Gateways of lost nodes are not waited for.
     """
     nodes = actors.alive_nodes()
-    leaving = {}
-    for role, node in actors.gateways_of(plan):
-        with contextlib.suppress(ValueError):  # Another process stops the ensemble too.
-            gateway = ray.get_actor(plan.actor_name(role, node), namespace=gcs.NAMESPACE)
-            if node in nodes:
-                leaving[gateway.leave.remote("" if following is None else following.ensemble)] = gateway
+    gateways = actors.find_members(plan, (each for each in actors.gateways_of(plan) if each[1] in nodes)).values()
+    leaving = {each.leave.remote("" if following is None else following.ensemble): each for each in gateways}
     return [leaving[ref] for ref in actors.wait(list(leaving), _LEAVE_TIMEOUT_S)]
 
 

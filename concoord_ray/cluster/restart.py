@@ -30,12 +30,13 @@ acceptors have no votes. If no leader can then be elected, ``find_homes`` finds 
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import re
 import sys
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -509,7 +510,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
             f"There are data of {len(ensembles)} ensembles called {name!r} in {storage}: {', '.join(ensembles)}. Give "
             f"the directory of one replica as source=."
         )
-    asked = {_on(node, _reach).remote(directory_of(storage, name, data.ensemble)): node for node, data in finds}
+    asked = {_on(node, _reaches).remote(directory_of(storage, name, data.ensemble)): node for node, data in finds}
     answers, silent = _answers(asked)
     for node, why in sorted({**scan.silent, **silent}.items()):
         logger.warning("node %s may have a later state of %r, but %s", node, name, why)
@@ -518,7 +519,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
         return None
     _, directory, node = max(reaches)
     try:
-        saved = ray.get(_on(node, _read).remote(directory))
+        saved = ray.get(_on(node, read_saved).remote(directory))
     except ray.exceptions.RayError as error:
         raise ConfigurationError(f"Node {node} cannot read {directory}: {error}. Try again.") from error
     metadata = _latest_metadata(data for _, data in finds)
@@ -536,7 +537,7 @@ def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
     """
     alive, boot = alive_nodes(), plan.boot(Role.REPLICA, 0)
     nodes = alive.keys() & gcs.find_layout(plan).nodes.values()
-    asked = {_on(n, _read_temp_dirs).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
+    asked = {_on(n, _in_temp_dirs).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
     answers, silent = _answers(asked)
     for node, why in sorted(silent.items()):
         logger.warning("node %s may have a later state of %r, but %s", node, plan.name, why)
@@ -562,7 +563,7 @@ def decided(journals: Iterable[set[Record]], slot: int) -> tuple[bytes, ...]:
 
 def count_nodes(nodes: list[str]) -> int:
     """Return how many of these nodes answer."""
-    asked = {_on(node, _here).remote(): node for node in nodes}
+    asked = {_on(node, _answer).remote(): node for node in nodes}
     return len(asked) - len(_answers(asked)[1])
 
 
@@ -570,7 +571,7 @@ def _ask_nodes(
     storage: str, name: str, patience_s: float = 0.0, timeout_s: float | None = None, data_name: str = ""
 ) -> DiskScan:
     alive = alive_nodes()
-    asked = {_on(node, _scan).remote(storage, name, patience_s): node for node in alive}
+    asked = {_on(node, _scanned).remote(storage, name, patience_s): node for node in alive}
     answers, silent = _answers(asked, timeout_s)
     found = {asked[ref]: msgspec.msgpack.decode(answer, type=list[NodeData]) for ref, answer in answers}
     finds = [(node, data) for node in sorted(found) for data in found[node]]
@@ -621,8 +622,8 @@ def _answers(asked: Mapping[Any, str], timeout_s: float | None = None) -> tuple[
     return answers, silent
 
 
-def _on(node: str, function: Any) -> Any:
-    return function.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
+def _on(node: str, function: Callable[..., Any]) -> Any:
+    return _as_task(function).options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False))
 
 
 def scan_disk(storage: str, name: str, patience_s: float = 0.0) -> list[NodeData]:
@@ -743,9 +744,6 @@ def _answer() -> bytes:
     return b""
 
 
-_remote: Any = ray.remote
-_scan = _remote(num_cpus=0)(_scanned)
-_reach = _remote(num_cpus=0)(_reaches)
-_read = _remote(num_cpus=0)(read_saved)
-_read_temp_dirs = _remote(num_cpus=0)(_in_temp_dirs)
-_here = _remote(num_cpus=0)(_answer)
+@functools.cache
+def _as_task(function: Callable[..., Any]) -> Any:
+    return ray.remote(num_cpus=0)(function)

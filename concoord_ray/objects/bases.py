@@ -8,11 +8,11 @@ has to wait in such an instance, the primitive's method returns ``PARKED``, whic
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from typing_extensions import Self, Unpack
+from typing_extensions import Self, Unpack, override
 
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import PACKAGE
@@ -20,6 +20,7 @@ from concoord_ray.runtime.context import CallContext, Primitive
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import COMMAND, readonly
 from concoord_ray.runtime.typed import Creator, Options, Typed, TypedMethod, method
+from concoord_ray.runtime.waiting import WaitQueue
 
 T = TypeVar("T")
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -112,6 +113,9 @@ def attribute(getter: Callable[[Any], T]) -> TypedMethod[[], T]:
 class ShippedPrimitive(Primitive, Shipped):
     """Base of the shipped objects in which calls can wait. ``Primitive`` has the hooks that a subclass overrides."""
 
+    #: The calls that wait. A class with several queues has its own ``_wait_queues`` instead.
+    _queue: WaitQueue
+
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Apply ``ignoring_command`` to the public methods of our classes. Users' subclasses stay as written."""
         super().__init_subclass__(**kwargs)
@@ -125,6 +129,10 @@ class ShippedPrimitive(Primitive, Shipped):
     def inspect(self) -> Inspection:
         """Return a report on the callers that hold a grant of this object, and on the calls that wait in it."""
         return inspect(self)
+
+    @override
+    def _wait_queues(self) -> Iterable[WaitQueue]:
+        return (self._queue,)
 
     def _shown_name(self) -> str:
         """Return the class's name for a repr. Our classes show ConCoord's names, as in ``<DSemaphore count=0>``."""

@@ -12,7 +12,6 @@ break the barrier (as in ``asyncio.Barrier``), and another caller can take its p
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any, cast
 
 from typing_extensions import override
@@ -80,10 +79,6 @@ class Event(ShippedPrimitive):
         return cast("bool", self._queue.park(self, timeout_s=timeout_s))
 
     @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        return (self._queue,)
-
-    @override
     def _is_as_new(self, new: Any) -> bool:
         return not self._is_set and not self._queue
 
@@ -135,10 +130,6 @@ class CountDownLatch(ShippedPrimitive):
     def count(self) -> int:
         """Return the count."""
         return self._count
-
-    @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        return (self._queue,)
 
 
 def _checked_count(count: int) -> int:
@@ -219,10 +210,6 @@ class Barrier(ShippedPrimitive):
     def broken(self) -> bool:
         """Return whether the barrier is broken, and has to be reset."""
         return self._broken
-
-    @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        return (self._queue,)
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:

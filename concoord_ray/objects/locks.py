@@ -403,11 +403,6 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return 1, (Held(self._holder, self._since_ns, self._token, self._depth),)
 
     @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        """Return only the queue of acquires, since calls of ``lost`` do not wait for a grant."""
-        return (self._queue,)
-
-    @override
     def _contention(self) -> Contention | None:
         return self._awaited_by(self._queue)
 
@@ -833,11 +828,6 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     @override
     def _lenders(self) -> Iterable[Primitive]:
         return (self._lock,)
-
-    @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        """Return the waiters that were not notified yet. Notified waiters are in the lock's queue."""
-        return (self._queue,)
 
     @override
     def _contention(self) -> Contention | None:

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 from typing import Any
 
 from typing_extensions import override
@@ -162,10 +161,6 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
             self._queue.remove(waiter)
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
         self._serve()
-
-    @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        return (self._queue,)
 
     @override
     def _timed_out(self, waiter: Waiter) -> bool:

@@ -166,10 +166,6 @@ class RWLock(ShippedPrimitive):
         return len(self._holds), (Held(owner, hold.since_ns) for owner, hold in self._holds.items())
 
     @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        return (self._queue,)
-
-    @override
     def _contention(self) -> Contention | None:
         has_ttl = self._expiries is not None and self._expiries.is_running
         return Contention(self, self._needs(), has_ttl) if self._queue else None

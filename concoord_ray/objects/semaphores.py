@@ -393,10 +393,6 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return self._holdings.held()
 
     @override
-    def _wait_queues(self) -> Iterable[WaitQueue]:
-        return (self._queue,)
-
-    @override
     def _contention(self) -> Contention | None:
         has_ttl = self._holdings.expiries is not None and self._holdings.expiries.is_running
         return Contention(self, self._needs(), has_ttl, may_be_signal=not self._holders_only) if self._queue else None

@@ -346,9 +346,3 @@ def test_a_listing_is_renewed_after_the_session_was_lost(
 
     until(is_listed)
     listing.close()
-
-
-@pytest.mark.parametrize("host", ["0.0.0.0", "::", "somewhere", ""])
-def test_listing_refuses_an_address_that_clients_cannot_dial(ensemble: LocalEnsemble, host: str) -> None:
-    with pytest.raises(ConfigurationError, match="that clients can dial"):
-        Listing(lambda: ensemble.client, host, 14000)

@@ -137,7 +137,7 @@ def test_repeated_replies_end_a_call_once() -> None:
     for _ in range(3):
         one.receive(0, reply(), 0.0)
     assert ended(one) == [reply()]
-    assert one.unanswered == 0
+    assert not one._pending
 
 
 def test_a_reply_of_another_replica_ends_the_call() -> None:
@@ -242,7 +242,7 @@ def test_a_request_that_is_always_refused_fails_with_overloaded() -> None:
     (failed,) = ended(one)
     assert isinstance(failed, Failed)
     assert isinstance(failed.error, Overloaded)
-    assert one.unanswered == 0
+    assert not one._pending
 
 
 def test_refused_requests_wait_while_the_leader_answers_others() -> None:
@@ -304,7 +304,7 @@ def test_only_commands_that_were_sent_have_an_unknown_outcome(
     assert isinstance(failed, Failed)
     assert type(failed.error) is error
     assert "concoord.status()" in str(failed.error)
-    assert one.unanswered == 0
+    assert not one._pending
 
 
 def test_each_call_has_its_own_timeout() -> None:
