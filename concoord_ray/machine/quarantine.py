@@ -17,8 +17,8 @@ from the slot of the fault on. Both fail if a kept call gets another reply than 
 from __future__ import annotations
 
 import pickletools
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import chain, islice
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -436,9 +436,8 @@ class Quarantines:
             return None
         try:
             with MARKER.blaming(object_id):
-                self._replay(object_id, component, upgrade)
-        except _UpgradeRaised as failed:
-            return failed.answer
+                if (failure := self._replay(object_id, component, upgrade)) is not None:
+                    return failure
         except Exception as error:  # Whatever unpickling raises.
             count = sum(case.calls for case in component.values())
             why = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {summary_of(error)}"
@@ -446,92 +445,126 @@ class Quarantines:
         self.discard_calls(object_id)
         return None
 
-    def _replay(self, object_id: int, component: dict[int, QuarantineCase], upgrade: Upgrade | None) -> None:
+    def _replay(self, object_id: int, component: dict[int, QuarantineCase], upgrade: Upgrade | None) -> Answer | None:
+        """Replay a component's incident in a temporary state machine, and copy the component's objects from there.
+
+        Returns the error if ``upgrade`` raises. After any error this state machine is as it was.
+        """
         key = component[object_id].incident
         incident = self._state.incidents[key]
-        fault_records = []
-        for fault in incident.fault_records:
+        unreadable = {each for each, case in self._state.cases.items() if case.fault.kind is FaultKind.UNPICKLING}
+        temporary = self._new_temporary(incident.snapshot, unreadable - component.keys())
+        in_force = list(self._still_in_force(key, component))
+        replay = _Replay(temporary, incident.batches, in_force, component)
+        if upgrade is None:
+            replay.run()
+        else:
+            lifted = (each for each in incident.fault_records if object_id in each.objects and each not in in_force)
+            if (error := replay.run_with_upgrade(upgrade, next(lifted, component[object_id].fault))) is not None:
+                return error
+        existing, group_of = set(filter(self._objects.info, component)), temporary.calls.state.objects.group_of
+        one_of_each_group = {min(existing.intersection(group_of(each)), default=each) for each in existing}
+        for each in sorted(one_of_each_group):
+            error_of_calls = _error(self._objects[each].info, component[each].fault, len(component) - 1)
+            freeze(temporary.calls, each, refuse(error_of_calls))
+            adopt(self._calls, temporary.calls, each)
+        return None
+
+    def _still_in_force(self, key: int, component: Collection[int]) -> Iterator[FaultRecord]:
+        """Yield an incident's fault records, except as far as they keep the calls of ``component`` from running."""
+        for fault in self._state.incidents[key].fault_records:
             # A replica that could not roll back to the first fault record may have added another, which ends later.
             is_added = fault.answered_below > key and self._calls.rules_version > RULES_0_2
             if not fault.keeps_calls or (fault.answered_below != key and not is_added):
-                fault_records.append(fault)
+                yield fault
             elif others := tuple(each for each in fault.objects if each not in component):
-                fault_records.append(replace(fault, objects=others))
-        unreadable = {each for each, case in self._state.cases.items() if case.fault.kind is FaultKind.UNPICKLING}
-        temporary = self._new_temporary(incident.snapshot, unreadable - component.keys())
-        replayed = temporary.calls.state
-        replayed.objects.pinned = component
-        for each in replayed.unreadable.keys() - component.keys():
-            freeze(temporary.calls, each, refuse(_KEPT))
-        batches = incident.batches
-        to_replay: Iterable[Batch] = batches
-        if upgrade is not None:
-            own = (each for each in incident.fault_records if object_id in each.objects and each not in fault_records)
-            to_replay = _with_upgrade(temporary.calls, batches, upgrade, next(own, component[object_id].fault))
-        for index, batch in enumerate(to_replay):
-            temporary.apply_batch(replayed.next_slot, batch, fault_records)
-            applied = temporary.take_applied()
-            for fault in applied.raised:
-                if fault.objects[0] in component and has_raised(fault, islice(batches, index, None)) is False:
-                    raise CannotExecute(fault)
-            for fault in () if upgrade is not None and upgrade.force else applied.differing:
-                if fault.objects[0] in component:
-                    raise CannotExecute(replace(fault, cause=f"failed: {fault.method} {fault.cause}. {_OTHER_REPLIES}"))
-        existing = set(filter(self._objects.info, component))
-        for each in sorted(
-            {min(existing.intersection(replayed.objects.group_of(each)), default=each) for each in existing}
-        ):
-            info = self._objects.info(each)
-            assert info is not None
-            freeze(temporary.calls, each, refuse(_error(info, component[each].fault, len(component) - 1)))
-            adopt(self._calls, temporary.calls, each)
+                yield replace(fault, objects=others)
 
 
-class _UpgradeRaised(Exception):
-    """Aborts the replay of an incident when the upgrade inside the replay has raised. ``answer`` is that error."""
+class _Replay:
+    """Executes the slots of an ``Incident`` in a temporary state machine, this time with one component's kept calls.
 
-    def __init__(self, answer: Answer) -> None:
-        self.answer = answer
+    The real state machine has gone on without those calls, so the two meet again only at the resume::
 
+                    first fault                  last slot that may         resume
+                         │                       have been answered         or upgrade
+        real       ──────┼─ the objects are frozen, ────┼──── their calls ─────┼──────▶
+                         │  and their calls are kept    │     are refused      ▲
+                      snapshot                          │                      │ the objects
+                         ▼                              │                      │ are copied
+        temporary        ●─ the same slots, ────────────●──────────────────────┘
+                            and the kept calls run
 
-def _with_upgrade(temporary: Calls, batches: Sequence[Batch], upgrade: Upgrade, fault: FaultRecord) -> Iterator[Batch]:
-    """Yield the batches to replay, and apply ``upgrade`` in ``temporary`` between two of them.
-
-    The upgrade comes just before the slot of ``fault``. If the object does not exist by then, the upgrade comes as soon
-    as it does.
-
-    If the command at fault is a ``Create``, it constructs the new class instead of the faulty one. If it is a
-    ``Create`` or an ``Upgrade``, its class is added to the object's ``past_classes``, so that a replayed upgrade to the
-    faulty class does nothing.
+    Everything else that the temporary state machine computes is thrown away, its replies too.
     """
-    state, remaining = temporary.state, iter(batches)
-    objects, faulty = state.objects, None
-    for batch in remaining:
-        entries = list(batch.entries)
-        if state.next_slot == fault.slot and fault.objects and 0 <= fault.entry < len(entries):
+
+    def __init__(
+        self,
+        temporary: TemporaryMachine,
+        batches: Iterable[Batch],
+        fault_records: Sequence[FaultRecord],
+        component: dict[int, QuarantineCase],
+    ) -> None:
+        self._temporary = temporary
+        self._state = state = temporary.calls.state
+        self._remaining = deque(batches)
+        self._fault_records = fault_records
+        self._component = state.objects.pinned = component
+        self._checks_replies = True
+        for each in state.unreadable.keys() - component.keys():
+            freeze(temporary.calls, each, refuse(_KEPT))
+
+    def run(self) -> None:
+        """Replay the remaining slots."""
+        while self._remaining:
+            self._step()
+
+    def run_with_upgrade(self, upgrade: Upgrade, fault: FaultRecord) -> Answer | None:
+        """Replay the slots, and upgrade the object just before the slot of ``fault``. Returns the upgrade's error.
+
+        If the object does not exist by then, the upgrade comes as soon as it does. If the command at fault is a
+        ``Create``, it constructs the new class instead of the faulty one.
+        """
+        state, objects, remaining, faulty = self._state, self._state.objects, self._remaining, None
+        self._checks_replies = not upgrade.force
+        while remaining and state.next_slot < fault.slot:
+            self._step()
+        entries = list(remaining[0].entries) if remaining and state.next_slot == fault.slot else []
+        if fault.objects and 0 <= fault.entry < len(entries):
             faulty = _command_of(entries[fault.entry])
-        if state.next_slot >= fault.slot and objects.record(upgrade.object_id) is not None:
-            remaining = chain((batch,), remaining)
-            break
-        if state.next_slot == fault.slot and isinstance(faulty, Create):
+        if isinstance(faulty, Create) and objects.record(upgrade.object_id) is None:
             new = {name: getattr(upgrade, name) for name in ("class_name", "cls", "methods", "about")}
             creation = replace(faulty, class_id=upgrade.about.class_id, **new)
             entries[fault.entry] = replace(entries[fault.entry], command=encode_message(creation))
-        yield replace(batch, entries=tuple(entries))
-    record = objects.record(upgrade.object_id)
-    if record is None:
-        raise ValueError("its constructor has failed")
-    # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
-    records = [each for each in objects.with_keyed(upgrade.object_id) if each is record or each.group.frozen is None]
-    if (error := objects.upgrade(temporary.own_context(), records, upgrade)) is not None:
-        raise _UpgradeRaised(error)
-    if isinstance(faulty, (Create, Upgrade)):
-        record.past_classes += ((faulty.about.class_id, ""),)
-    for member in (member for group in dict.fromkeys(each.group for each in records) for member in group.objects):
-        state.unreadable.pop(member, None)
-    yield from remaining
-    if record.info.about.class_id != upgrade.about.class_id:
-        raise ValueError("another upgrade is among them, so resume the object before you upgrade it")
+            remaining[0] = replace(remaining[0], entries=tuple(entries))
+        while (record := objects.record(upgrade.object_id)) is None:
+            if not remaining:
+                raise ValueError("its constructor has failed")
+            self._step()
+        # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
+        needed = [each for each in objects.with_keyed(upgrade.object_id) if each is record or each.group.frozen is None]
+        if (error := objects.upgrade(self._temporary.calls.own_context(), needed, upgrade)) is not None:
+            return error
+        if isinstance(faulty, (Create, Upgrade)):  # So that a replayed upgrade to the faulty class does nothing.
+            record.past_classes += ((faulty.about.class_id, ""),)
+        for member in (member for group in dict.fromkeys(each.group for each in needed) for member in group.objects):
+            state.unreadable.pop(member, None)
+        self.run()
+        if record.info.about.class_id != upgrade.about.class_id:
+            raise ValueError("another upgrade is among them, so resume the object before you upgrade it")
+        return None
+
+    def _step(self) -> None:
+        """Execute the next slot. Raises CannotExecute if a kept call ends otherwise than its caller was told."""
+        self._temporary.apply_batch(self._state.next_slot, self._remaining[0], self._fault_records)
+        applied = self._temporary.take_applied()
+        for fault in applied.raised:
+            if fault.objects[0] in self._component and has_raised(fault, self._remaining) is False:
+                raise CannotExecute(fault)
+        for fault in applied.differing if self._checks_replies else ():
+            if fault.objects[0] in self._component:
+                raise CannotExecute(replace(fault, cause=f"failed: {fault.method} {fault.cause}. {_OTHER_REPLIES}"))
+        self._remaining.popleft()
 
 
 def _costs_group(fault: FaultRecord) -> bool:
