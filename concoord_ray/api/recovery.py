@@ -49,6 +49,7 @@ from concoord_ray.cluster.initial_snapshot import (
 from concoord_ray.cluster.members import await_nodes, build, destroy
 from concoord_ray.cluster.restart import find_in_temp_dirs, find_replaced, find_saved
 from concoord_ray.cluster.settings import config_of, with_environment
+from concoord_ray.config import Config
 from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.errors import (
@@ -184,6 +185,8 @@ def recover(
     if not ray.is_initialized():
         ray.init()
     until_s = time.monotonic() + timeout_s
+
+    # Choose the state.
     old = gcs.find_plan(name)
     if source is None and at is not None:
         source = _own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
@@ -201,18 +204,16 @@ def recover(
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if source is None and config.archive:
         last = _archive_if_further(name, config.archive, last, on_disks if old is None else old.generation, progress)
-    others = (0 if each is None else each.generation for each in (old, last.archived))
-    generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
-    rescued = _rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
-    ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
-    secret = gcs.new_secret()
-    plan = Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
+
+    # Replace the old ensemble. Up to here nothing has changed.
+    plan = _new_plan(name, config, old, last, on_disks, replaced)
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
     with _naming_rescue_file(plan):
         state = _take_over(run, old, last.saved, until_s, progress)
+
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
     logger.warning(text, name, last.origin, state.end, undone)
     if last.archived is not None and not config.archive:
@@ -312,6 +313,20 @@ def _check_home(family: ObjectInfo, key_text: str, ensemble: str) -> None:
     """Raise ConfigurationError if a copy would give a key of a family in several ensembles a second object."""
     if ensemble in family.ensembles and (home := home_of(key_text, family.ensembles)) != ensemble:
         raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {home!r}: restore it there.")
+
+
+def _new_plan(
+    name: str, config: Config, old: Plan | None, last: _RecoveredState, on_disks: int, replaced: tuple[str, ...]
+) -> Plan:
+    """Return the plan of a recovered ensemble, after rescuing its state if stopping ``old`` would destroy that.
+
+    ``replaced`` are the ensembles whose data are on the nodes' disks, and ``on_disks`` is their highest generation.
+    """
+    others = (0 if each is None else each.generation for each in (old, last.archived))
+    generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
+    rescued = _rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
+    ensemble, secret = recovered_id(last.saved.ensemble, secrets.token_hex(16)), gcs.new_secret()
+    return Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
 
 
 def _archive_last_calls(name: str) -> None:
