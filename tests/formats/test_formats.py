@@ -29,6 +29,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Lookup
+from concoord_ray.protocol.families import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
@@ -96,6 +97,12 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     assert another.call(ids["tasks"], "qsize") == 1
     if "users" in ids:
         check_additions_of_format_2(another, ids)
+    if "shard" in ids:
+        assert log.machines[1].objects.find("shard").shards[1] == ("there", 9)
+        assert result(another.ask(of_key(ids["shard"], 17, "locked"))) is True
+        assert 380 < another.call(ids["in debt"], "retry_after") < 400
+        assert [each.item for each in another.call(ids["put off"], "dead_letters")] == ["reject"]
+        assert another.call(ids["put off"], "stats").delayed == 1
 
 
 def check_additions_of_format_2(another: Client, ids: dict[str | None, int]) -> None:
@@ -129,6 +136,16 @@ def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
     assert [result(each) for each in holder.send(calling(ids["jobs"], "add", app.Key(3), app.State.RUN))] == [None, 4]
     check_shipped_objects(holder, ids)
+
+
+@each_of([path for path in OURS if path.name >= "format3"])
+@pytest.mark.parametrize("from_backup", [False, True])
+def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path, from_backup: bool) -> None:
+    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+    assert result(holder.ask(of_key(ids["visits"], 17, "greet"))) == ("welcome 17", 3)
+    for _ in range(20):
+        holder.log.pass_time(60)
+    assert holder.call(ids["visits"], CONTAINS, 17) is False
 
 
 @each_of(OURS)
@@ -212,6 +229,9 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear()).check() == [[1], 1, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
+        if path.name >= "format3":
+            visits = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
+            assert visits[17].greet()[0] == "welcome 17"
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)

@@ -39,8 +39,9 @@ from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.code_versions import ship_by_value
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.callers import CallSite
-from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, ObjectInfo, encode_message
+from concoord_ray.protocol.callers import BlockId, CallSite
+from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, LinkShards, ObjectInfo, encode_message
+from concoord_ray.protocol.families import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened
@@ -122,6 +123,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     holder.call(ids["jobs"], "acquire")
     waiter.park(ids["jobs"], "wait")
     _use_format_2(log.open())
+    _use_format_3(log.open())
     return holder, ids
 
 
@@ -152,6 +154,22 @@ def _use_format_2(client: Client) -> None:
     full = _create(client, "full", concoord.Queue, 1)
     client.call(full, "put", make_opaque([app.Key(5), "x" * 1000]))
     assert client.send(keyed(full, "put", "next")) == []
+
+
+def _use_format_3(client: Client) -> None:
+    """Use what format 3 has added, as session 5: shards, blocks, debts, idle keys, caches and unchecked replies."""
+    ensembles, replace = ("default", "other"), msgspec.structs.replace
+    shard = result(client.ask(replace(_creation("shard", concoord.Lock), is_family=True, ensembles=ensembles)))
+    client.ask(LinkShards(shard.object_id, (("here", shard.object_id), ("there", 9))))
+    client.ask(replace(of_key(shard.object_id, 17, "acquire", ttl=600), block=BlockId("main", 1)))
+    client.call(_create(client, "in debt", concoord.RateLimiter, 0.01, 5), "charge", 8)
+    put_off = _create(client, "put off", concoord.WorkQueue)
+    for method, argument in (("release", 600), ("reject", "hopeless")):
+        client.call(put_off, "put", method)
+        client.call(put_off, method, client.call(put_off, "receive"), argument)
+    visits = result(client.ask(replace(_creation("visits", app.Visit, "hello"), is_family=True, idle_ttl_s=600.0)))
+    client.call(visits.object_id, CONFIGURE, "welcome")
+    client.log.decide(*(client.entry(of_key(visits.object_id, 17, "greet")) for _ in range(2)))
 
 
 def attributes_by_tag() -> dict[str, str]:

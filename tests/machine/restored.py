@@ -21,9 +21,8 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        batch = encode_message(
-            Batch(self.time_ns, self.time_ns, entries, applied_below=len(self.batches), rules_version=RULES_VERSION)
-        )
+        stamped = Batch(self.time_ns, self.time_ns, entries, rules_version=RULES_VERSION)
+        batch = encode_message(replace(stamped, applied_below=len(self.batches), replied=tuple(self.applied.replied)))
         outcomes = []
         for machine in self.machines:
             machine.apply(len(self.batches), batch)
