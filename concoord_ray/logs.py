@@ -137,11 +137,9 @@ class _Recent(logging.Handler):
         self._count = 0
 
     def read(self, after: LogPosition, level: int) -> LogExcerpt:
-        self.acquire()
-        try:
+        assert self.lock is not None
+        with self.lock:
             kept, count = list(self._lines), self._count
-        finally:
-            self.release()
         unread = count - after.lines if after.process == self._process else len(kept)
         lines = [line for its_level, line in kept[max(0, len(kept) - unread) :] if its_level >= level]
         return LogExcerpt(lines, max(0, unread - len(kept)), LogPosition(self._process, count))

@@ -196,7 +196,8 @@ def _run(role: Role, options: argparse.Namespace) -> int:
         _check_object(options, found)
         _check_storage(options, found.boot.name, found.boot.config)
     ending = _Ending()
-    with _Tickets(options) as tickets:
+    tickets = _Tickets(options)
+    with contextlib.closing(tickets.endpoint):
         if found is None:
             connect_or_start(options.address)
         else:
@@ -339,20 +340,14 @@ class _Tickets:
         ports = range(options.first_port, options.first_port + _PORTS) if options.port is None else [options.port]
         for port in ports:
             try:
-                self._endpoint = Endpoint(options.addr, port, self._make, token=options.token)
+                self.endpoint = Endpoint(options.addr, port, self._make, token=options.token)
                 break
             except ConfigurationError as error:
                 is_busy = isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EADDRINUSE
                 if not is_busy or port == ports[-1]:
                     raise
-        self.address = Address(*self._endpoint.address)
+        self.address = Address(*self.endpoint.address)
         self.object_name = ""
-
-    def __enter__(self) -> _Tickets:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._endpoint.close()
 
     def offer(self, name: str, object_name: str) -> None:
         """Look up the ensemble ``name`` and its object ``object_name``, and serve ``Ticket``s for them from now on."""

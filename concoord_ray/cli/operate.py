@@ -212,25 +212,13 @@ def _add_status(add: AddCommand) -> None:
         help="wait until the ensemble runs at full strength, every replica has caught up, and the members are as well "
         "spread as the cluster allows; exit with 1 if it is not in time",
     )
-    parser.add_argument(
-        "--tolerate",
-        type=_between(int, 0, 99),
-        default=0,
-        metavar="N",
-        help="also require that it survives the loss of N nodes",
-    )
+    _add_number(parser, "--tolerate", 0, (0, 99), "also require that it survives the loss of N nodes")
     add_timeout(parser, "--wait-ready waits so long")
 
 
 def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
     """Add the option ``--timeout``, with ``text`` as its help."""
-    parser.add_argument(
-        "--timeout",
-        type=_between(float, 0, 86400),
-        default=120.0,
-        metavar="SECONDS",
-        help=f"{text}; default: %(default)g",
-    )
+    _add_number(parser, "--timeout", 120.0, (0, 86400), text)
 
 
 def _status(options: argparse.Namespace) -> int:
@@ -727,36 +715,26 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options of every command that shows a result."""
     parser.add_argument("--json", action="store_true", help="for programs: everything that is known, as JSON")
     parser.add_argument("--watch", action="store_true", help="look again and again, until Ctrl-C")
-    parser.add_argument(
-        "--interval",
-        type=_between(float, 0.1, 86400),
-        default=2.0,
-        metavar="SECONDS",
-        help="how often --watch looks; default: %(default)g",
-    )
+    _add_number(parser, "--interval", 2.0, (0.1, 86400), "how often --watch looks")
 
 
 def add_limit(parser: argparse.ArgumentParser) -> None:
     """Add the option ``--limit``: how many objects to list, and how many holders and waiters of each."""
-    parser.add_argument(
-        "--limit",
-        type=_between(int, 1, 100_000),
-        default=10,
-        metavar="N",
-        help="list so many objects, and of each so many holders and waiters; default: %(default)s",
-    )
+    _add_number(parser, "--limit", 10, (1, 100_000), "list so many objects, and of each so many holders and waiters")
 
 
-def _between(kind: Callable[[str], float], least: float, most: float) -> Callable[[str], float]:
-    """Return a ``type=`` for argparse that accepts numbers from ``least`` to ``most``. Its error names these limits."""
+def _add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
+    """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float."""
+    kind, (least, most) = type(default), bounds
 
-    def parse(text: str) -> float:
+    def parse(text: str) -> Any:
         with contextlib.suppress(ValueError):
             if least <= kind(text) <= most:
                 return kind(text)
         raise argparse.ArgumentTypeError(f"{text!r}: give a number from {least:g} to {most:g}")
 
-    return parse
+    metavar = "N" if kind is int else "SECONDS"
+    parser.add_argument(flag, type=parse, default=default, metavar=metavar, help=f"{use}; default: %(default)g")
 
 
 def show(

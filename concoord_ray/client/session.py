@@ -64,13 +64,6 @@ class Absence(NamedTuple):
         return f"No leader was found: {self.reason}. {self.advice}"
 
 
-def _unreachable() -> Absence:
-    return Absence(
-        "this process is connected to none of its replicas",
-        "concoord.status() shows which of them are alive; retry when they can be reached.",
-    )
-
-
 class Leadership:
     """The leading replica, as far as a client or gateway can tell. ``leader`` is its index, None if there is none.
 
@@ -85,11 +78,11 @@ class Leadership:
     probe unanswered, the followers are probed too, which makes one of them take over.
     """
 
-    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
+    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence]) -> None:
         """``unreachable`` returns why no replica is connected."""
         self.leader: int | None = None
         self._config = config
-        self._unreachable = unreachable or _unreachable
+        self._unreachable = unreachable
         #: Replicas that say that they lead, the latest last.
         self._leading: dict[int, None] = {}
         #: Former leaders that fell silent.
@@ -301,7 +294,7 @@ class RequestSender:
     failures in ``endings``.
     """
 
-    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence] | None = None) -> None:
+    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence]) -> None:
         """``unreachable`` returns why no replica is connected."""
         self.outbox: list[ToReplica] = []
         self.endings: list[Ending] = []

@@ -188,9 +188,8 @@ class StateMachine:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
         marker.slot, marker.entry = slot, BEFORE_ENTRIES
         calls.draws, self._crowded = {}, batch.crowded
-        if (
-            batch.last_token > state.last_token
-        ):  # A new generation, or a fault record has skipped calls that drew tokens.
+        if batch.last_token > state.last_token:
+            # A new generation, or a fault record has skipped calls that drew tokens.
             state.last_token = batch.last_token
         if batch.rules_version > state.rules_version:
             if batch.rules_version > RULES_VERSION:
@@ -296,9 +295,8 @@ class StateMachine:
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.calls):
             report = checkpoint(state, samples_all=samples_all)
-        if (
-            state.rules_version == RULES_VERSION
-        ):  # Else the replicas may have begun with snapshots that list other objects as due.
+        if state.rules_version == RULES_VERSION:
+            # Else the replicas may have begun with snapshots that list other objects as due.
             self.calls.applied.digests.append(report)
 
     # Entries.
@@ -391,9 +389,8 @@ class StateMachine:
             return self._idempotent_calls.call(session, seq, command, command.key)
         may_be_read = command.family_keys or command.was_read
         if may_be_read and calls.state.objects.is_readonly(command.object_id, command.method):
-            return self._idempotent_calls.read(
-                session, seq, command
-            )  # It creates or keeps an object, or fills a cache.
+            # It creates or keeps an object, or fills a cache.
+            return self._idempotent_calls.read(session, seq, command)
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)

@@ -42,13 +42,6 @@ from concoord_ray.net.handshake import Handshake, PeerIdentity, RefusalReason, c
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, close_within, tune
 
 
-class Flushable(Protocol):
-    """A connection with frames to write."""
-
-    def flush(self) -> None:
-        """Write the queued frames."""
-
-
 class WriteCoalescer:
     """Delays the writes of an event loop's connections, so that the frames of one turn are written together.
 
@@ -63,7 +56,7 @@ class WriteCoalescer:
     def __init__(self) -> None:
         #: Whether ``flush`` will be called: by a callback of the loop, or after the read that is being handled.
         self.armed = False
-        self.waiting: list[Flushable] = []
+        self.waiting: list[Connection] = []
 
     def arm(self, loop: asyncio.AbstractEventLoop) -> None:
         """Schedule a flush at the end of the loop's turn."""

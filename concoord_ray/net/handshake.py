@@ -67,12 +67,6 @@ class PeerIdentity(msgspec.Struct, frozen=True):
     python: Annotated[str, msgspec.Meta(max_length=_LONGEST_PYTHON)] = PYTHON_MINOR
     protocol: int = PROTOCOL_VERSION
 
-    def __post_init__(self) -> None:
-        if not 0 < len(self.ensemble) <= _LONGEST_ENSEMBLE:
-            raise ConfigurationError(
-                f"ensemble name of {len(self.ensemble)} characters: use between 1 and {_LONGEST_ENSEMBLE}."
-            )
-
     def __str__(self) -> str:
         return f"{self.member} of {self.ensemble!r}"
 
@@ -316,16 +310,13 @@ class ConnectorHandshake:
         if isinstance(message, Step):
             return message
         assert isinstance(message, Challenge)
-        return self._answer(message)
-
-    def _answer(self, challenge: Challenge) -> Step:
-        listener = challenge.identity
+        listener = message.identity
         mismatch = _mismatch(self._identity, listener)
         if mismatch is not None:
             return _refuse(mismatch, self._identity, listener.protocol, listener.python)
-        transcript = _Transcript(self._identity, listener, self._nonce, challenge.nonce, self.binding)
+        transcript = _Transcript(self._identity, listener, self._nonce, message.nonce, self.binding)
         expected_proof = _proof(self._secret, _LISTENER_LABEL, transcript)
-        if not hmac.compare_digest(expected_proof, challenge.proof):
+        if not hmac.compare_digest(expected_proof, message.proof):
             return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
         if self._expected is not None and listener.member != self._expected:
             return Step(error=WrongMember(self._expected, listener.member), refusal=RefusalReason.OTHER_MEMBER)

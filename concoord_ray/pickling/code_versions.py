@@ -402,9 +402,8 @@ def _compute_versions(root: Any) -> None:
         if type(vertex) is not FunctionType
     }
     known = {index: _versions[graph.vertices[index]][1] for index in ids if graph.vertices[index] in _versions}
-    ids.update(
-        {index: version.id for index, version in known.items()}
-    )  # A class keeps the version that it already has.
+    # A class keeps the version that it already has.
+    ids.update({index: version.id for index, version in known.items()})
     full_names = {index: _full_name_of(graph.vertices[index]) for index in ids}
     uses: dict[int, tuple[tuple[str, bytes], ...]] = {}  # Classes that reach one another share one tuple.
     for index, id_ in ids.items():

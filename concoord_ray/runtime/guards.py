@@ -97,9 +97,8 @@ class GuardQueue(Primitive):
                     f"ended."
                 )
             queue = WaitQueue()
-        parked = queue.park(
-            self, note=_GuardedCall(self._arrivals + 1, call, condition)
-        )  # May raise, so it comes first.
+        # May raise, so it comes first.
+        parked = queue.park(self, note=_GuardedCall(self._arrivals + 1, call, condition))
         self._arrivals += 1
         self._queues[condition] = queue
         return parked

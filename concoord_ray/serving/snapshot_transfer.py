@@ -509,9 +509,8 @@ class StateKeeping:
             self._remember(message)
         elif isinstance(message, FaultRecord) and source == self._replica.me:
             self.fault_records.report(message)
-        elif isinstance(
-            message, FaultRecord
-        ):  # A follower's snapshot has failed, maybe only on its node. Try one here.
+        elif isinstance(message, FaultRecord):
+            # A follower's snapshot has failed, maybe only on its node. Try one here.
             self._is_asked_to_try = True
         else:
             self._differs_at = self._differs_at or message.slot  # A later slot would restart the transfer.

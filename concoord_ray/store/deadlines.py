@@ -35,17 +35,13 @@ class Deadlines:
 
     def __init__(self) -> None:
         self._heap: list[_Deadline] = []
-        self._order = 0
+        #: How many deadlines were ever set. It also orders those that are due at the same time.
+        self.n_set = 0
         #: Size of the heap at which dead deadlines are removed.
         self._limit = _SLACK
 
     def __len__(self) -> int:
         return len(self._heap)
-
-    @property
-    def n_set(self) -> int:
-        """How many deadlines were set in this process."""
-        return self._order
 
     def live(self) -> list[Waiter | Alarm]:
         """Return the waiters and alarms that have a deadline, in the order in which they come due."""
@@ -61,8 +57,8 @@ class Deadlines:
         """Add the deadline of a waiter or alarm, if it has one."""
         if of.deadline_ns is None:
             return
-        self._order += 1
-        heapq.heappush(self._heap, _Deadline(of.deadline_ns, self._order, of))
+        self.n_set += 1
+        heapq.heappush(self._heap, _Deadline(of.deadline_ns, self.n_set, of))
         if len(self._heap) > self._limit:
             self._heap = [timer for timer in self._heap if timer.is_live]
             heapq.heapify(self._heap)

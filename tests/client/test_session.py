@@ -29,7 +29,11 @@ def reply(seq: int = 1, session: int = 5) -> Reply:
 
 
 def requests(leader: int | None = 0) -> RequestSender:
-    one = RequestSender(CONFIG, 0.0)
+    one = RequestSender(
+        CONFIG,
+        0.0,
+        lambda: Absence("this process is connected to none of its replicas", "See concoord.status(), and retry."),
+    )
     if leader is not None:
         one.receive(leader, Leading(), 0.0)
     return one
@@ -551,7 +555,11 @@ CALL = Request(Entry(5, 1, (), b"command"))
 
 
 def sender_with_a_call() -> RequestSender:
-    one = RequestSender(Config(), 0.0)
+    one = RequestSender(
+        Config(),
+        0.0,
+        lambda: Absence("this process is connected to none of its replicas", "See concoord.status(), and retry."),
+    )
     one.submit(CALL, 0.0)
     return one
 

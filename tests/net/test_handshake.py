@@ -214,9 +214,3 @@ def test_a_refusal_that_no_listener_sends_is_a_protocol_violation() -> None:
 def test_an_empty_secret_is_refused(make: type[ConnectorHandshake] | type[ListenerHandshake]) -> None:
     with pytest.raises(ConfigurationError, match="secret is empty"):
         make(CLIENT, b"")
-
-
-@pytest.mark.parametrize("name", ["", "x" * 256])
-def test_empty_and_too_long_ensemble_names_are_refused(name: str) -> None:
-    with pytest.raises(ConfigurationError, match="use between 1 and 255"):
-        PeerIdentity(name, CLIENT.member)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from concoord_ray.client.session import ClientSession, Ending, Failed, RequestSender
+from concoord_ray.client.session import Absence, ClientSession, Ending, Failed, RequestSender
 from concoord_ray.config import Config
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.acceptor import Acceptor
@@ -76,7 +76,11 @@ class Client:
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.me = Member(Role.CLIENT, 0, 900 + number)
         self.cluster = cluster
-        self.requests = RequestSender(cluster.config, cluster.now_s)
+        self.requests = RequestSender(
+            cluster.config,
+            cluster.now_s,
+            lambda: Absence("this process is connected to none of its replicas", "See concoord.status(), and retry."),
+        )
         self.session = ClientSession(
             self.requests, cluster.config, nonce=self.me.incarnation, description="a test", now_s=cluster.now_s
         )
