@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import importlib
-import ipaddress
 import os
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import Address
+from concoord_ray.net.handshake import Address, ip_version
 
 DEFAULT_PORT = 14000
 _DNS_PORT = 53
@@ -19,7 +18,7 @@ _NAMESERVER_VARIABLE = "CONCOORD_NAMESERVER"
 def resolve(part: str) -> list[Address]:
     """Return the endpoint addresses for one "host:port" or domain. Raises OSError if a DNS lookup fails temporarily."""
     address = Address.parse(part, DEFAULT_PORT)
-    if part.endswith(f":{address.port}") or part == "localhost" or _is_numeric(address.host):
+    if part.endswith(f":{address.port}") or part == "localhost" or ip_version(address.host):
         return [address]
     resolver = _resolver(part)
     found = _look_up(resolver, f"_concoord._tcp.{part}", "SRV")
@@ -45,7 +44,7 @@ def _resolver(domain: str) -> Any:
     if not where:
         return resolver
     address = Address.parse(where, _DNS_PORT)
-    if not _is_numeric(address.host):
+    if not ip_version(address.host):
         raise ConfigurationError(f"{_NAMESERVER_VARIABLE}={where}: give the IP address of a nameserver, and its port.")
     own = resolver.Resolver(configure=False)
     own.nameservers, own.port = [address.host], address.port
@@ -62,11 +61,3 @@ def _look_up(resolver: Any, name: str, kind: str) -> list[Any]:
     except importlib.import_module("dns.exception").DNSException as error:
         reason = str(error).partition(";")[0]  # Only the first server's reason, since the list may be long.
         raise OSError(f"no nameserver resolves {name}: {reason}") from error
-
-
-def _is_numeric(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -25,6 +25,8 @@ from concoord_ray.classic import user_classes
 from concoord_ray.classic.user_classes import ClassLocation
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime import context, timer, typed
+from concoord_ray.runtime import methods as runtime_methods
 from concoord_ray.runtime.methods import OPERATORS, check_names, getter, method_flags
 from concoord_ray.runtime.safe_repr import annotations_of, text_of
 from concoord_ray.runtime.signatures import callers_signature
@@ -53,27 +55,11 @@ _HARMLESS_MODULES, _BUILTINS, _SPECIAL = (
         """,
     )
 )
+#: The modules that define what a replicated method can use, such as ``now`` and ``@readonly``.
+_RUNTIME_MODULES = (context, runtime_methods, timer, typed)
 #: This package's modules for replicated classes, by their names here and in ConCoord.
 _OUR_MODULES = re.compile(
-    r"(concoord|concoord_ray)(\.(object|objects|threadingobject|errors|runtime|protocol\.(owners|reports)|"
-    r"protocol\.tags)(\..*)?)?"
-)
-#: Functions of this package that replicated classes may use.
-_OUR_FUNCTIONS = frozenset(
-    {
-        "Timer",
-        "Typed",
-        "blocking",
-        "call_later",
-        "gives_back",
-        "method",
-        "now",
-        "random",
-        "readonly",
-        "replicated",
-        "takes",
-        "when",
-    }
+    r"(concoord|concoord_ray)(\.(objects?|threadingobject|errors|runtime|protocol\.(callers|reports|tags))(\..*)?)?"
 )
 #: Functions that take an attribute's name. The name must be a literal, so that it can be checked.
 _BY_NAME = frozenset({"getattr", "setattr", "delattr"})
@@ -375,7 +361,8 @@ def _is_harmless(module: str) -> bool:
 
 def _is_for_classes(name: str) -> bool:
     is_error = isinstance(getattr(errors, name, None), type)
-    return name in _OUR_FUNCTIONS or name in objects.__all__ or is_error
+    is_of_runtime = any(getattr(vars(each).get(name), "__module__", "") == each.__name__ for each in _RUNTIME_MODULES)
+    return is_of_runtime or name == "replicated" or name in objects.__all__ or is_error
 
 
 # The source of a proxy.

@@ -26,10 +26,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
+import ipaddress
 import os
 import re
 import secrets
-import socket
 import ssl
 import sys
 from enum import Enum
@@ -93,17 +93,17 @@ class Address(NamedTuple):
         found = re.fullmatch(_ADDRESS, text.strip())
         port = default_port if found is None or found["port"] is None else int(found["port"])
         v6 = found and (found["v6"] or found["bare"])
-        if found is None or port > _MAX_PORT or (v6 and not _is_v6(v6)):
+        if found is None or port > _MAX_PORT or (v6 and ip_version(v6) != 6):
             raise ConfigurationError(f"address {text!r}: give host:port, with a port up to {_MAX_PORT}.")
         return cls(v6 or found["host"], port)
 
 
-def _is_v6(host: str) -> bool:
+def ip_version(host: str) -> int | None:
+    """Return 4 or 6 if ``host`` is an IP address, and None if it is anything else, such as a name."""
     try:
-        socket.inet_pton(socket.AF_INET6, host)
-    except OSError:
-        return False
-    return True
+        return ipaddress.ip_address(host).version
+    except ValueError:
+        return None
 
 
 #: Compiled at its first use: that takes milliseconds, and most processes never parse an address.
@@ -207,9 +207,6 @@ _SENT_REFUSALS = frozenset(
 
 class WrongMember(ConcoordError):
     """A different member answered at the dialed address. Look up the wanted member's current address."""
-
-    def __init__(self, expected: Member, got: Member) -> None:
-        super().__init__(f"dialed {expected}, but {got} answered: ask the directory where {expected} is now.")
 
 
 class OtherVersion(ConfigurationError):
@@ -319,7 +316,8 @@ class ConnectorHandshake:
         if not hmac.compare_digest(expected_proof, message.proof):
             return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
         if self._expected is not None and listener.member != self._expected:
-            return Step(error=WrongMember(self._expected, listener.member), refusal=RefusalReason.OTHER_MEMBER)
+            text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
+            return Step(error=WrongMember(text), refusal=RefusalReason.OTHER_MEMBER)
         return Step(reply=_encode(Proof(_proof(self._secret, _CONNECTOR_LABEL, transcript))), peer=listener)
 
 

@@ -7,7 +7,6 @@ A connection with wrong TLS settings mostly just closes, as if the server had di
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import secrets
 import socket
 import ssl
@@ -15,7 +14,14 @@ from typing import Any
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.frames import HEADER_BYTES, frame
-from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, RefusalReason, from_environment
+from concoord_ray.net.handshake import (
+    Address,
+    ConnectorHandshake,
+    PeerIdentity,
+    RefusalReason,
+    from_environment,
+    ip_version,
+)
 from concoord_ray.paxos.messages import Member, Role
 
 _TIMEOUT_S = 2.0
@@ -63,7 +69,7 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
     if first not in _TLS_RECORDS:
         raise ConfigurationError(f"This process uses TLS, and {address} does not: set RAY_USE_TLS alike on both sides.")
     names = _certified_names(address, contexts[1])
-    if is_name_checked and names is not None and _is_ipv4(address.host) and address.host not in names:
+    if is_name_checked and names is not None and ip_version(address.host) == 4 and address.host not in names:
         raise ConfigurationError(
             f"The TLS certificate of {address} does not name {address.host}, so Ray refuses it: add that address to "
             f"its subjectAltName."
@@ -106,11 +112,3 @@ def _certified_names(address: Address, context: ssl.SSLContext) -> set[str] | No
     except OSError:
         return None
     return {name for _, name in certificate.get("subjectAltName", ())}
-
-
-def _is_ipv4(host: str) -> bool:
-    try:
-        ipaddress.IPv4Address(host)
-    except ValueError:
-        return False
-    return True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
@@ -84,8 +85,8 @@ class ChunkedBytes:
             index += 1
 
 
-class ChunkedReader:
-    """A read-only file over a ``ChunkedBytes``, with just the methods that ``pickle.Unpickler`` calls."""
+class ChunkedReader(io.IOBase):
+    """A read-only file over a ``ChunkedBytes``, for ``pickle.Unpickler``."""
 
     __slots__ = ("_at", "_chunks")
 
@@ -109,12 +110,3 @@ class ChunkedReader:
             buffer[filled : filled + len(data)] = data
             filled += len(data)
         return filled
-
-    def readline(self) -> bytes:
-        """Return the bytes up to and including the next newline. Only damaged pickles ask for lines."""
-        octets = []
-        while octet := self.read(1):
-            octets.append(octet)
-            if octet == b"\n":
-                break
-        return b"".join(octets)

@@ -26,6 +26,17 @@ _TAKES = "__concoord_takes__"
 _UNDOABLE = "__concoord_undoable__"
 _BY_RECEIPT = "__concoord_by_receipt__"
 _STORES = "__concoord_stores__"
+_FLAGS = {
+    _READONLY: MethodFlag.READONLY,
+    _BLOCKING: MethodFlag.PARKS,
+    _GUARD: MethodFlag.GUARDED | MethodFlag.PARKS,
+    _AWAITS_LOSS: MethodFlag.AWAITS_LOSS,
+    _IN_CALLER: MethodFlag.IN_CALLER,
+    _GIVES_BACK: MethodFlag.GIVES_BACK,
+    _TAKES: MethodFlag.TAKES,
+    _UNDOABLE: MethodFlag.UNDOABLE,
+    _BY_RECEIPT: MethodFlag.BY_RECEIPT,
+}
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
@@ -369,26 +380,11 @@ def method_flags(cls: type) -> dict[str, int]:
             attribute = getter(attribute)
         if not callable(attribute) or inspect.isclass(attribute):
             continue
-        if getattr(attribute, _READONLY, False):
-            flags |= MethodFlag.READONLY
         if _takes_command(attribute):
             flags |= MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
-        if hasattr(attribute, _GUARD):
-            flags |= MethodFlag.GUARDED | MethodFlag.PARKS
-        if getattr(attribute, _BLOCKING, False):
-            flags |= MethodFlag.PARKS
-        if getattr(attribute, _AWAITS_LOSS, False):
-            flags |= MethodFlag.AWAITS_LOSS
-        if getattr(attribute, _BY_RECEIPT, False):
-            flags |= MethodFlag.BY_RECEIPT
-        if hasattr(attribute, _IN_CALLER):
-            flags |= MethodFlag.IN_CALLER
-        if getattr(attribute, _GIVES_BACK, False):
-            flags |= MethodFlag.GIVES_BACK
-        if getattr(attribute, _TAKES, False):
-            flags |= MethodFlag.TAKES
-        if getattr(attribute, _UNDOABLE, False):
-            flags |= MethodFlag.UNDOABLE
+        for mark, flag in _FLAGS.items():
+            if getattr(attribute, mark, False) is not False:
+                flags |= flag
         methods[name] = int(flags)
     for take, give_back in (("acquire", "release"), ("__enter__", "__exit__")):
         if take in methods and give_back in methods:
