@@ -126,9 +126,7 @@ class Chain:
     def oldest(self, last: Manifest) -> Manifest:
         """Return the first manifest whose state can be restored."""
         first = self.first_number()
-        before = self.search(
-            first, last.number, lambda manifest: manifest.first_manifest < first or manifest.next_slot == NO_STATE
-        )
+        before = self.search(first, last.number, lambda each: each.first_manifest < first or each.next_slot == NO_STATE)
         return self.read(first if before is None else min(before.number + 1, last.number))
 
     def snapshot_keys(self) -> dict[str, int]:
@@ -207,17 +205,14 @@ class Chain:
         """
         now_ns = time.time_ns()
         if previous is None:
-            manifest = Manifest(
-                1, ManifestKind.CLAIM, run, now_ns, 0, NO_STATE if is_restart else 0, founder=run.run_id
-            )
+            next_slot = NO_STATE if is_restart else 0
+            manifest = Manifest(1, ManifestKind.CLAIM, run, now_ns, 0, next_slot, founder=run.run_id)
         else:
             manifest = previous.following(ManifestKind.CLAIM, run, now_ns)
         if not is_restart:
             if seed and (previous is None or previous.owner.ensemble != run.ensemble):
-                slot = header(seed).next_slot
-                first = SnapshotRef(
-                    manifest.number, slot, run.run_id, len(seed), now_ns, manifest.effort_bytes, manifest.age_s
-                )
+                slot, so_far = header(seed).next_slot, (manifest.effort_bytes, manifest.age_s)
+                first = SnapshotRef(manifest.number, slot, run.run_id, len(seed), now_ns, *so_far)
                 self.upload(first, seed, run.ensemble)
                 manifest = replace(manifest, next_slot=slot, snapshot=first, wall_ns=time.time_ns())
             manifest = manifest.with_readings([ClockReading(manifest.next_slot, now_ns)])
@@ -242,9 +237,7 @@ class Chain:
 
     def prune(self, last: Manifest, retention_s: float) -> None:
         """Delete the snapshots and manifests that only serve states over ``retention_s`` older than ``last``."""
-        kept = self.search(
-            self.first_number(), last.number, lambda manifest: manifest.age_s <= last.age_s - retention_s
-        )
+        kept = self.search(self.first_number(), last.number, lambda each: each.age_s <= last.age_s - retention_s)
         if kept is None or kept.first_manifest == 1 or not self._is_whole(kept):
             return
         old = [key for key, first_manifest in self.snapshot_keys().items() if first_manifest < kept.first_manifest]

@@ -72,10 +72,8 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
     with ThreadPool(_AT_ONCE, "concoord-archive") as pool:
         manifests = dict(zip(keys, pool.map(read, keys.values()), strict=True))
     after_gaps = {each.number: each for each in manifests.values() if each and each.follows_gap}
-    before_gaps = ((read(number - 1), manifest) for number, manifest in after_gaps.items() if number > oldest.number)
-    gaps = tuple(
-        (time_text(before.as_of_ns), time_text(manifest.as_of_ns)) for before, manifest in before_gaps if before
-    )
+    before_gaps = ((read(number - 1), after) for number, after in after_gaps.items() if number > oldest.number)
+    gaps = tuple((time_text(before.as_of_ns), time_text(after.as_of_ns)) for before, after in before_gaps if before)
     faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MOST_MISSING))
     has_state = last.next_slot != NO_STATE
     return Contents(
@@ -89,10 +87,8 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
         time_text(last.wall_ns),
         tuple(sorted({each.host for each in last.members})),
         tuple(
-            ListedSnapshot(
-                chain.bucket.url_of(key), int(key.split("-")[1]), time_text(manifest.wall_ns) if manifest else ""
-            )
-            for key, manifest in manifests.items()
+            ListedSnapshot(chain.bucket.url_of(key), int(key.split("-")[1]), time_text(each.wall_ns) if each else "")
+            for key, each in manifests.items()
         ),
         tuple(sorted(set(faults))),
         tuple(chain.fenced_states()),

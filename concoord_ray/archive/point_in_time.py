@@ -53,10 +53,8 @@ class _Search:
         cuts = map(self._cut, timeline.stretches_with(self._wall_ns))
         if (cut := next(cuts, None)) is None:
             raise self._ambiguous("was wrong at that time, or has skipped it")
-        if any(
-            (each.manifest.owner.ensemble, each.next_slot) != (cut.manifest.owner.ensemble, cut.next_slot)
-            for each in cuts
-        ):
+        state = cut.manifest.owner.ensemble, cut.next_slot
+        if any((each.manifest.owner.ensemble, each.next_slot) != state for each in cuts):
             raise self._ambiguous("has shown that time more than once")
         return cut
 

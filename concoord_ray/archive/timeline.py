@@ -45,11 +45,8 @@ class Stretch(msgspec.Struct):
 
     def is_same(self, other: Stretch) -> bool:
         """Return whether both are the same stretch, which a later manifest may have prolonged."""
-        return (self.first_manifest, self.first_slot, self.begin_ns) == (
-            other.first_manifest,
-            other.first_slot,
-            other.begin_ns,
-        )
+        start = self.first_manifest, self.first_slot, self.begin_ns
+        return start == (other.first_manifest, other.first_slot, other.begin_ns)
 
 
 class ClockReading(NamedTuple):

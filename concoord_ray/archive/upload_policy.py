@@ -321,13 +321,8 @@ class ChainWriter:
     def _drop_if_superseded(self) -> None:
         """Forget the uploaded snapshot once the last manifest names it, or names a newer one from another leader."""
         coming, named = self._coming, self.last and self.last.snapshot
-        is_uploaded = self._stage is _Stage.UPLOADED
-        if (
-            is_uploaded
-            and coming
-            and named
-            and (coming.first_manifest <= named.first_manifest or coming.slot < named.slot)
-        ):
+        is_covered = coming and named and (coming.first_manifest <= named.first_manifest or coming.slot < named.slot)
+        if self._stage is _Stage.UPLOADED and is_covered:
             self._coming, self._stage = None, _Stage.NONE
 
     # The replica's log.

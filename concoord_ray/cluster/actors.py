@@ -349,9 +349,8 @@ def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
     memory = temp_storage.find_shared_memory()
     if boot.role is Role.REPLICA:
         dead = {other for other, node in nodes.items() if not node["Alive"]}
-        threading.Thread(
-            target=temp_storage.sweep, args=(session, dead, memory), name="concoord-sweep", daemon=True
-        ).start()
+        arguments = session, dead, memory
+        threading.Thread(target=temp_storage.sweep, args=arguments, name="concoord-sweep", daemon=True).start()
     return str(temp_storage.temp_dir_of(session, node_id)), memory
 
 

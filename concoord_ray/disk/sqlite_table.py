@@ -279,9 +279,9 @@ def _index_of(path: Path) -> Path:
 
 
 def _check(path: Path, connection: sqlite3.Connection) -> None:
-    verdict = _ask(connection, "quick_check(1)")
-    if verdict != "ok":
-        raise corrupt(path, f"SQLite finds it malformed: {' '.join(str(verdict).split())}")
+    finding = _ask(connection, "quick_check(1)")
+    if finding != "ok":
+        raise corrupt(path, f"SQLite finds it malformed: {' '.join(str(finding).split())}")
     for name, _, expected in _FIXED_SETTINGS:
         if _ask(connection, name) != expected:
             raise corrupt(path, f"its {name} is {_ask(connection, name)!r}, not {expected!r}")

@@ -95,9 +95,8 @@ class SavedState(msgspec.Struct, frozen=True):
             for each in batch.fault_records
             if each.slot < end
         )
-        return replace(
-            self, values=(*values, value_with(fault_records, replied)) if fault_records or replied else values
-        )
+        added = (value_with(fault_records, replied),) if fault_records or replied else ()
+        return replace(self, values=(*values, *added))
 
 
 def value_with(fault_records: tuple[FaultRecord, ...], replied: tuple[ReplyDigests, ...] = ()) -> bytes:
