@@ -34,7 +34,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.frames import NO_TLS, TLS_HELLO
 from concoord_ray.net.handshake import Address, from_environment
-from concoord_ray.net.sockets import bind, notice_death
+from concoord_ray.net.sockets import ServerThread, bind, notice_death
 
 logger = logging.getLogger(__name__)
 _package = logging.getLogger(__name__.partition(".")[0])
@@ -330,24 +330,16 @@ class LogReceiver:
         self._senders: dict[_Sender, None] = {}
         self._junk = 0
         self._is_junk_told = False
-        self._is_closed = asyncio.Event()
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name=f"concoord-logs-{self.address.port}", daemon=True)
-        self._thread.start()
+        self._thread = ServerThread(f"concoord-logs-{self.address.port}", self._serve, self._loop)
 
     def close(self) -> None:
         """Stop listening, and close all connections."""
-        if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._is_closed.set)
-            self._thread.join(_FLUSH_S)
+        self._thread.close(_FLUSH_S)
 
-    def _run(self) -> None:
-        self._loop.run_until_complete(self._serve())
-        self._loop.close()
-
-    async def _serve(self) -> None:
+    async def _serve(self, is_closed: asyncio.Event) -> None:
         server = await self._loop.create_server(lambda: _Sender(self), sock=self._socket)
-        await self._is_closed.wait()
+        await is_closed.wait()
         server.close()
         for sender in list(self._senders):
             sender.cut()

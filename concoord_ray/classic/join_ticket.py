@@ -24,7 +24,6 @@ import random
 import re
 import secrets
 import ssl
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -49,7 +48,7 @@ from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, from_environment
 from concoord_ray.net.peers import Listener
 from concoord_ray.net.probe import check_tls
-from concoord_ray.net.sockets import new_event_loop
+from concoord_ray.net.sockets import ServerThread, bind
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.roles.member_directory import Boot, Directory
@@ -187,35 +186,24 @@ class Endpoint(Handler):
         self._make_ticket = make_ticket
         self._key = known_token(token).key
         tls = from_environment()
-        self._loop = new_event_loop()
         self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self, tls=tls[0] if tls else None)
-        self._thread = threading.Thread(target=self._run, name=f"concoord-endpoint-{port}", daemon=True)
-        self._thread.start()
-        try:
-            starting = asyncio.run_coroutine_threadsafe(self._listener.start(host, port), self._loop)
-            self.address: tuple[str, int] = starting.result()
-        except BaseException:
-            self.close()
-            raise
+        self._socket = bind(host, port)
+        self.address: tuple[str, int] = Address(*self._socket.getsockname()[:2])
+        self._thread = ServerThread(f"concoord-endpoint-{port}", self._serve)
 
     def close(self) -> None:
         """Stop serving. The port is free when this returns. Safe to call again."""
-        if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
+        self._thread.close()
 
-    def _run(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        try:
-            self._loop.run_forever()
-            self._loop.run_until_complete(self._listener.close())
-        finally:
-            self._loop.close()
+    async def _serve(self, is_closed: asyncio.Event) -> None:
+        self._listener.accept_on(self._socket)
+        await is_closed.wait()
+        await self._listener.close()
 
     @override
     def opened(self, connection: Connection) -> None:
         """Close the connection unless the client asks within ``HANDSHAKE_TIMEOUT_S``."""
-        self._loop.call_later(HANDSHAKE_TIMEOUT_S, connection.close)
+        asyncio.get_running_loop().call_later(HANDSHAKE_TIMEOUT_S, connection.close)
 
     @override
     def received(self, connection: Connection, payloads: list[Payload]) -> None:

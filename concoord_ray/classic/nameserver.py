@@ -50,7 +50,7 @@ from concoord_ray.classic.proxy import connect
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import ProcessLog
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.sockets import bind, close_within, new_event_loop
+from concoord_ray.net.sockets import ServerThread, bind, close_within
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.member_directory import Directory
 
@@ -345,10 +345,7 @@ class NameServer(Publisher):
             raise
         #: Connections, the oldest first.
         self._connections: dict[asyncio.Task[Any], asyncio.Transport] = {}
-        self._is_closed = asyncio.Event()
-        self._loop = new_event_loop()
-        self._thread = threading.Thread(target=self._run, name=f"concoord-dns-{self.address.port}", daemon=True)
-        self._thread.start()
+        self._thread = ServerThread(f"concoord-dns-{self.address.port}", self._serve)
 
     @override
     def publish(self, records: Records) -> None:
@@ -365,9 +362,7 @@ class NameServer(Publisher):
 
     def close(self) -> None:
         """Stop answering, and release the port."""
-        if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._is_closed.set)
-            self._thread.join()
+        self._thread.close()
 
     def answer(self, request: bytes, peer: object, *, is_datagram: bool) -> bytes:
         """Return the answer to a DNS message, or ``b""`` to send nothing. An answer over TCP begins with its length."""
@@ -414,14 +409,11 @@ class NameServer(Publisher):
         found = [self._records.get((name, kind)) for kind in kinds]
         return [dns.rrset.from_rdata_list(name, _TTL_S, list(rdataset)) for rdataset in found if rdataset is not None]
 
-    def _run(self) -> None:
-        self._loop.run_until_complete(self._serve())
-        self._loop.close()
-
-    async def _serve(self) -> None:
-        datagrams, _ = await self._loop.create_datagram_endpoint(lambda: _Datagrams(self), sock=self._datagrams)
+    async def _serve(self, is_closed: asyncio.Event) -> None:
+        loop = asyncio.get_running_loop()
+        datagrams, _ = await loop.create_datagram_endpoint(lambda: _Datagrams(self), sock=self._datagrams)
         server = await asyncio.start_server(self._converse, sock=self._stream)
-        await self._is_closed.wait()
+        await is_closed.wait()
         server.close()
         datagrams.close()
         for connection in self._connections.values():

@@ -7,14 +7,11 @@ Ray's traces. The registries push the same reports anyway, at most two seconds o
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import threading
-from concurrent.futures import Future
 
 from concoord_ray.cluster.actors import Key, RayDiscovery
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout
-from concoord_ray.net.sockets import new_event_loop
+from concoord_ray.net.sockets import ServerThread
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.member_directory import MemberReport
 from concoord_ray.roles.messaging import MessageHandler, Messenger
@@ -25,10 +22,9 @@ class DirectoryWatch(MessageHandler):
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
-        self._is_closed: Future[None] = Future()
         boot = plan.boot(Role.CLIENT, 0)
         self.messenger = Messenger(boot, None, RayDiscovery(boot), self)
-        threading.Thread(target=self._run, name="concoord-directory", daemon=True).start()
+        self._thread = ServerThread("concoord-directory", self._serve)
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
@@ -43,11 +39,9 @@ class DirectoryWatch(MessageHandler):
 
     def close(self) -> None:
         """Let the thread close its connections and end."""
-        self._is_closed.set_result(None)
+        self._thread.close(0.0)
 
-    def _run(self) -> None:
-        with contextlib.closing(new_event_loop()) as loop:
-            asyncio.set_event_loop(loop)
-            loop.run_until_complete(self.messenger.start())
-            loop.run_until_complete(asyncio.wrap_future(self._is_closed, loop=loop))
-            loop.run_until_complete(self.messenger.stop())
+    async def _serve(self, is_closed: asyncio.Event) -> None:
+        await self.messenger.start()
+        await is_closed.wait()
+        await self.messenger.stop()

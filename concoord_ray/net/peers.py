@@ -257,7 +257,7 @@ class Peers(Handler):
         self._max_frame_bytes = config.max_frame_bytes
         self._max_clients = config.max_client_connections
         self._handler = handler
-        self._server_tls, self._client_tls = handshake.from_environment() or (None, None)
+        self._tls = handshake.from_environment()
         self._dialers: dict[Member, Dialer] = {}
         self._open: dict[Member, list[Connection]] = {}
         self._listener: Listener | None = None
@@ -270,11 +270,12 @@ class Peers(Handler):
     @property
     def has_tls(self) -> bool:
         """Whether the connections use TLS."""
-        return self._client_tls is not None
+        return self._tls is not None
 
     async def listen(self, host: str) -> Address:
         """Accept connections on a free port, and return the address."""
-        self._listener = Listener(self.identity, self._secret, self._max_frame_bytes, self, tls=self._server_tls)
+        tls = self._tls[0] if self._tls else None
+        self._listener = Listener(self.identity, self._secret, self._max_frame_bytes, self, tls=tls)
         return await self._listener.start(host, 0)
 
     def aim(self, role: Role, targets: Iterable[Target]) -> None:
@@ -284,13 +285,13 @@ class Peers(Handler):
         """
         if self._is_closing:
             return
-        addresses = {target.member: target.address for target in targets}
+        addresses, tls = dict(targets), self._tls[1] if self._tls else None
         for member, address in self.targets(role).items():
             if addresses.get(member) != address:
                 self._dialers.pop(member).close()
         for member, address in addresses.items():
             if member not in self._dialers:
-                dialer = Dialer(self.identity, self._secret, self._max_frame_bytes, self, member, tls=self._client_tls)
+                dialer = Dialer(self.identity, self._secret, self._max_frame_bytes, self, member, tls=tls)
                 self._dialers[member] = dialer
                 dialer.dial(address)
 
@@ -464,7 +465,11 @@ class Listener:
 
         Raises ConfigurationError if the address is not one of this machine or is taken.
         """
-        self._socket = bind(host, port)
+        return self.accept_on(bind(host, port))
+
+    def accept_on(self, listening: socket.socket) -> Address:
+        """Accept connections on a socket that is bound already, and return its address. ``close`` closes it."""
+        self._socket = listening
         self._socket.setblocking(False)
         self.address = Address(*self._socket.getsockname()[:2])
         self._open(self._socket)

@@ -1,4 +1,4 @@
-"""Sockets: binding, TCP options that detect dead peers, and the event loop of the package's own threads.
+"""Sockets: binding, TCP options that detect dead peers, and the event loops of the package's own threads.
 
 Data that waits to be sent is queued in ``connection``, where urgent frames can overtake it, and not in the kernel.
 
@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import threading
+from collections.abc import Awaitable, Callable
 from types import ModuleType
 
 from concoord_ray.errors import ConfigurationError
@@ -28,6 +30,29 @@ except ImportError:  # not available on every platform; asyncio's own loop is sl
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return an event loop for this thread to run; the caller closes it."""
     return asyncio.new_event_loop() if uvloop is None else uvloop.new_event_loop()
+
+
+#: Starts a server, waits until the given event is set, and then stops the server.
+Serve = Callable[[asyncio.Event], Awaitable[None]]
+
+
+class ServerThread:
+    """Runs a server on a daemon thread, with an event loop of its own."""
+
+    def __init__(self, name: str, serve: Serve, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        self._loop, self._is_closed = loop or new_event_loop(), asyncio.Event()
+        self._thread = threading.Thread(target=self._run, args=(serve,), name=name, daemon=True)
+        self._thread.start()
+
+    def close(self, timeout_s: float | None = None) -> None:
+        """Stop the server, and wait until it has stopped, for at most ``timeout_s``. Safe to repeat."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed already.
+            self._loop.call_soon_threadsafe(self._is_closed.set)
+        self._thread.join(timeout_s)
+
+    def _run(self, serve: Serve) -> None:
+        with contextlib.closing(self._loop):
+            self._loop.run_until_complete(serve(self._is_closed))
 
 
 _BACKLOG = 1024
