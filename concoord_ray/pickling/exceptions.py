@@ -195,18 +195,10 @@ def _traceback_of(error: BaseException) -> str:
 
 
 def _or_repr(value: Any) -> Any:
-    try:
-        encode(value)
-    except BaseException as error:  # User code, as above.
-        if is_out_of_memory(error):
-            raise
-        try:
-            return ADDRESS.sub("", repr(value))
-        except BaseException as another:
-            if is_out_of_memory(another):
-                raise
-            return f"<{_QUALNAME.__get__(type(value))}>"
-    return value
+    if _attempt(lambda: encode(value)) is not None:
+        return value
+    text = _attempt(lambda: repr(value))
+    return f"<{_QUALNAME.__get__(type(value))}>" if text is None else ADDRESS.sub("", text)
 
 
 def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseException]) -> BaseException:
