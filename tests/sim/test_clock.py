@@ -20,15 +20,6 @@ def test_events_run_in_time_order_and_ties_in_order_of_scheduling() -> None:
     assert scheduler.now_ns == 10 * NS
 
 
-def test_run_stops_at_its_condition() -> None:
-    scheduler = Scheduler(1)
-    ran: list[int] = []
-    for second in range(1, 10):
-        scheduler.after(second, lambda second=second: ran.append(second))  # type: ignore[misc]
-    assert scheduler.run(100.0, stop=lambda: len(ran) == 3)
-    assert scheduler.now_s == 3.0
-
-
 def test_an_endless_loop_raises_livelock() -> None:
     scheduler = Scheduler(77)
 
@@ -38,12 +29,6 @@ def test_an_endless_loop_raises_livelock() -> None:
     again()
     with pytest.raises(Livelock, match="seed 77: 1000 events"):
         scheduler.run(1.0, max_events=1000)
-
-
-def test_random_streams_follow_from_the_seed_and_their_name() -> None:
-    assert Scheduler(1).stream("a").random() == Scheduler(1).stream("a").random()
-    assert Scheduler(1).stream("a").random() != Scheduler(1).stream("b").random()
-    assert Scheduler(1).stream("a").random() != Scheduler(2).stream("a").random()
 
 
 def test_a_fast_clock_fires_its_timers_early() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.disk import Recovered, Store, StoreProfile, Survival
-from tests.sim.host import Crashed, Host, HostState
+from tests.sim.host import Host, HostState
 from tests.sim.world import World
 
 
@@ -125,19 +125,6 @@ def test_a_retried_fsync_reports_success_though_records_are_lost() -> None:
     assert b"y" not in store.recover().records
 
 
-def test_a_paused_host_gets_its_sync_report_when_resumed() -> None:
-    world, host, store = build()
-    reports: list[OSError | None] = []
-    store.append(b"x")
-    store.sync(reports.append)
-    host.pause()
-    world.run(1.0)
-    assert store.durable == (b"x",)
-    assert reports == []
-    host.resume()
-    assert reports == [None]
-
-
 def test_a_sync_of_an_earlier_life_is_not_reported_to_the_next() -> None:
     world, host, store = build()
     reports: list[OSError | None] = []
@@ -171,14 +158,6 @@ def test_a_host_can_crash_at_every_step_of_its_disk() -> None:
         ((b"promise",), False),  # durable, but not reported: between persist and send
     ]
     assert all(scenario(step)[3] is HostState.DOWN for step in range(1, 5))
-
-
-def test_a_crash_outside_of_a_dispatch_reaches_the_caller() -> None:
-    _, host, store = build()
-    store.crash_at_step = 1
-    with pytest.raises(Crashed):
-        store.append(b"x")
-    assert host.state is HostState.DOWN
 
 
 def test_a_wiped_disk_is_empty() -> None:

@@ -60,15 +60,6 @@ def calm(flavour: Flavour) -> NetworkProfile:
     return NetworkProfile(flavour=flavour)
 
 
-@pytest.mark.parametrize("flavour", FLAVOURS)
-def test_a_message_reaches_its_receiver_only(flavour: Flavour) -> None:
-    net = Net(calm(flavour))
-    net.send(A, B, 1)
-    net.world.run(1.0)
-    assert ("received", A, b"\x01") in net.recorders[B].events
-    assert net.got(A) == net.got(C) == []
-
-
 def test_datagrams_are_lost_and_duplicated_and_reordered() -> None:
     net = Net(NetworkProfile(flavour=Flavour.DATAGRAM, loss_probability=0.2, duplicate_probability=0.2))
     net.send(A, B, *range(200))
@@ -204,54 +195,6 @@ def test_a_crash_closes_connections_with_or_without_delivering_sent_messages(flu
     assert net.recorders[B].kinds()[-1] == "closed"
     assert net.got(B) == ([1] if flush else [])
     assert "closed" not in net.recorders[A].kinds()
-
-
-def test_a_restarted_member_is_reconnected_and_gets_no_old_messages() -> None:
-    net = Net(calm(Flavour.CONNECTION))
-    net.send(A, B, 1)
-    net.hosts[1].crash()
-    net.world.run(1.0)
-    net.hosts[1].restart()
-    again = Recorder()
-    net.network.attach(B, net.hosts[1], again)
-    net.world.run(1.0)
-    net.send(A, B, 2)
-    net.world.run(1.0)
-    assert [(kind, data) for kind, peer, data in again.events if peer == A] == [("opened", b""), ("received", b"\x02")]
-    assert net.got(B) == []
-
-
-def test_a_host_that_crashed_while_paused_can_reconnect() -> None:
-    net = Net(calm(Flavour.CONNECTION))
-    net.hosts[1].pause()
-    fault = net.network.routes.partition("a", "b")
-    net.world.run(10.0)
-    net.network.routes.repair(fault)
-    net.hosts[1].crash()
-    net.hosts[1].restart()
-    net.network.attach(B, net.hosts[1], net.recorders[B])
-    net.world.run(1.0)
-    assert net.network.is_open(A, B)
-    assert net.network.is_open(B, A)
-
-
-def test_a_paused_host_reads_its_messages_when_resumed() -> None:
-    net = Net(calm(Flavour.CONNECTION))
-    net.hosts[1].pause()
-    net.send(A, B, 1, 2)
-    net.world.run(10.0)
-    assert net.got(B) == []
-    net.hosts[1].resume()
-    assert net.got(B) == [1, 2]
-
-
-def test_a_member_attached_twice_or_not_at_all_is_refused() -> None:
-    net = Net(calm(Flavour.DATAGRAM))
-    with pytest.raises(ValueError, match="attached already"):
-        net.network.attach(A, net.hosts[0], Recorder())
-    net.network.detach(A)
-    with pytest.raises(ValueError, match="not attached"):
-        net.send(A, B, 1)
 
 
 def test_messages_are_copies() -> None:

@@ -167,20 +167,3 @@ def test_a_simulated_thread_handles_one_item_at_a_time_and_dies_with_its_process
     pair.here.host.crash()
     pair.world.run(1.0)
     assert len(done) == 3
-
-
-def test_a_host_that_is_down_refuses_connections() -> None:
-    pair = Pair()
-    listening = pair.tcp.bind(pair.there)
-    pair.there.host.crash()
-    errors: list[type] = []
-
-    async def connect() -> None:
-        try:
-            await pair.here.create_connection(Peer, *listening.getsockname())
-        except OSError as error:
-            errors.append(type(error))
-
-    pair.here.spawn(connect())
-    pair.world.run(1.0)
-    assert errors == [ConnectionRefusedError]

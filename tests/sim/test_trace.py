@@ -36,4 +36,3 @@ def test_a_full_trace_keeps_everything_and_its_tail_says_what_is_missing() -> No
         trace.log("node", f"event {number}")
     assert len(trace.lines()) == 1000
     assert trace.tail(2).splitlines()[0] == "... 998 lines before (seed 12)"
-    assert len(list(trace.grep("node", "event 99"))) == 11

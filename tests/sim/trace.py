@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Iterable
 
 from tests.sim.clock import NS, Scheduler
 
@@ -42,7 +41,3 @@ class Trace:
         """The last ``count`` kept lines as text, with a note of how many came before."""
         kept = list(self._lines)[-count:]
         return "\n".join([f"... {self.count - len(kept)} lines before (seed {self._scheduler.seed})", *kept])
-
-    def grep(self, *words: str) -> Iterable[str]:
-        """The kept lines that contain every one of ``words``."""
-        return [line for line in self._lines if all(word in line for word in words)]
