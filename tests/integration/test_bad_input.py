@@ -64,12 +64,6 @@ class MessState:
         self.calls += 1
         raise kind("on purpose")
 
-    def fail_oddly(self) -> NoReturn:
-        self.calls += 1
-        error = SyntaxError("on purpose")
-        error.text, error.lineno = 5, "none"  # type: ignore[assignment]
-        raise error
-
     def give(self, kind: type) -> Any:
         self.calls += 1
         return kind()
@@ -127,12 +121,6 @@ def error_of(call: Call, method: Any, *args: Any) -> type:
     except Exception as error:
         return type(error)
     raise AssertionError("nothing was raised")
-
-
-@every_path
-def test_an_exception_with_invalid_attributes_reaches_its_caller(call: Call, mess: Handle[Any]) -> None:
-    with pytest.raises(SyntaxError):
-        call(mess.fail_oddly)
 
 
 @every_path

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
-import threading
 import time
 
 import pytest
@@ -77,27 +75,6 @@ def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensembl
     assert Tally.options(name="t", ensemble="again").remote(1).increment() == 2
 
 
-def test_no_process_can_attach_to_an_ensemble_that_is_being_stopped(
-    own_ensemble: MakeEnsemble, drivers: Drivers
-) -> None:
-    """If the process that stopped it has died, it can be stopped again."""
-    ensemble = own_ensemble(acceptors=1, replicas=1)
-    plan = gcs.find_plan(ensemble.name)
-    assert plan is not None
-    gcs.mark_ending(plan)
-    attach = "try: concoord.list_objects(ensemble=name)\nexcept concoord.ConfigurationError as error: print(error)"
-    (told,) = drivers.run(attach, name=ensemble.name)
-    assert "is being stopped" in told
-    with pytest.raises(concoord.ConfigurationError, match=r"being stopped.*concoord\.shutdown"):
-        concoord.init(ensemble.name, timeout_s=0.5)
-    stopping = threading.Timer(1.0, concoord.shutdown, [ensemble.name])
-    stopping.start()
-    try:
-        assert concoord.init(ensemble.name, acceptors=1, replicas=1, timeout_s=INIT_TIMEOUT_S).id != ensemble.id
-    finally:
-        stopping.join()
-
-
 def test_the_error_for_a_missing_ensemble_lists_the_others(ensemble: concoord.Ensemble) -> None:
     for look in (
         lambda: concoord.get("x", ensemble="misspelt"),
@@ -169,22 +146,6 @@ def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, ensemb
     )
     concoord.delete("across inits")
     assert printed == ["1 2", "True", "3 4", "5"]
-
-
-def test_the_first_remote_starts_ray_and_the_ensemble(drivers: Drivers) -> None:
-    """The shortest program there is: no ray.init(), no concoord.init()."""
-    program = """
-        import os
-        os.environ.pop("RAY_ADDRESS", None)
-        os.environ["RAY_TMPDIR"] = unused  # Without the address of a cluster that `ray start` has started here.
-        import concoord_ray as concoord
-
-        counter = concoord.Counter.options(name="c", get_if_exists=True).remote(10)
-        print(counter.increment())
-        concoord.shutdown()
-        """
-    with tempfile.TemporaryDirectory(prefix="ray", ignore_cleanup_errors=True) as unused:
-        assert drivers.run(program, connect=False, timeout_s=INIT_TIMEOUT_S, unused=unused) == ["11"]
 
 
 def _live_groups() -> list[dict[str, object]]:

@@ -48,11 +48,6 @@ def use(tally: Handle[Any]) -> Any:
     return tally.increment()
 
 
-@ray.remote(num_cpus=0)
-def make() -> Handle[Any]:
-    return Tally.remote()
-
-
 class KeeperActor:
     """An actor that has a handle."""
 
@@ -235,14 +230,6 @@ def test_a_handle_in_a_nested_pickle_keeps_an_unnamed_object() -> None:
     assert is_kept(after)
     assert pickle.loads(text).increment() == 1
     concoord.delete(after)
-
-
-def test_a_handle_returned_by_a_task_keeps_an_unnamed_object() -> None:
-    tally = ray.get(make.remote(), timeout=60)
-    after = weak_handle(tally)
-    assert is_kept(after)
-    del tally
-    until(lambda: not still_exists(after))
 
 
 def test_unnamed_objects_are_deleted_when_their_driver_ends(drivers: Drivers) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
-import signal
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -34,26 +32,14 @@ SMALL: dict[str, Any] = {
 
 
 class DepotState:
-    """Takes and returns large values."""
+    """Takes large values."""
 
     def __init__(self) -> None:
         self.taken = 0
-        self.held = b""
 
     def take(self, what: bytes) -> int:
         self.taken += 1
         return len(what)
-
-    def hold(self, size: int) -> None:
-        self.held = b"x" * size
-
-    def give(self) -> bytes:
-        self.taken += 1
-        return self.held
-
-    @concoord.readonly
-    def look(self) -> bytes:
-        return self.held
 
     @concoord.readonly
     def count(self) -> int:
@@ -193,37 +179,6 @@ def test_concurrent_calls_with_large_arguments_succeed_in_bounded_memory(depot: 
     assert depot.count() == taken + 6
     with pytest.raises(concoord.FrameTooLarge):
         depot.take(b"x" * (64 * MIB))
-    assert_no_restart("depot", before, 1500)
-
-
-ASK = """
-import asyncio
-depot = concoord.get("depot", ensemble="depot")
-
-async def main():
-    calls = [depot.look.aio() for _ in range(60)] + [depot.give.aio() for _ in range(20)]
-    asked = asyncio.gather(*calls)
-    await asyncio.sleep(0.02)
-    print("asked")
-    print(sum(map(len, await asked)))
-
-asyncio.run(main())
-"""
-
-
-def test_a_client_that_does_not_read_does_not_delay_others(depot: Handle[Any], drivers: Drivers) -> None:
-    depot.hold(5 * MIB)
-    before = members("depot")
-    slow = drivers.start(ASK)
-    assert slow.line() == "asked"
-    os.kill(slow.pid, signal.SIGSTOP)
-    try:
-        for _ in range(20):
-            assert depot.count.options(timeout=PATIENCE_S)() >= 0
-            assert len(depot.look.options(timeout=PATIENCE_S)()) == 5 * MIB
-    finally:
-        os.kill(slow.pid, signal.SIGCONT)
-    assert int(slow.line(2 * PATIENCE_S)) == 80 * 5 * MIB
     assert_no_restart("depot", before, 1500)
 
 

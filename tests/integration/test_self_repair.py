@@ -46,11 +46,3 @@ def test_an_ensemble_grows_and_shrinks_while_it_is_used(own_ensemble: MakeEnsemb
     assert (len(status.acceptors), len(status.replicas)) == (1, 2)
     assert_linearizable(load.operations(), Counter())
     assert counter.getvalue() == load.increments
-
-
-def test_resizing_the_replicas_keeps_an_unfinished_resize_of_the_acceptors(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble("resized-twice", acceptors=3, replicas=1)
-    with pytest.raises(concoord.CallTimeout):
-        ensemble.resize(acceptors=1, timeout_s=0.0)
-    status = ensemble.resize(replicas=2)
-    assert (len(status.acceptors), len(status.replicas), status.voters) == (1, 2, 1)

@@ -60,11 +60,6 @@ def uses(log: Log, limit: int = 10) -> Uses:
     return whole
 
 
-@pytest.fixture
-def log() -> Log:
-    return Log()
-
-
 def test_the_report_lists_holders_and_waiters_of_all_objects(log: Log) -> None:
     first, second = log.open(), log.open()
     lock = first.create(Lock, name="ledger")
@@ -88,8 +83,7 @@ def test_the_report_lists_holders_and_waiters_of_all_objects(log: Log) -> None:
     assert [(each.depth, each.token) for each in gpus.holders] == [(2, None)]
 
 
-def test_the_report_is_limited_to_the_objects_with_most_waiters(log: Log) -> None:
-    client = log.open()
+def test_the_report_is_limited_to_the_objects_with_most_waiters(log: Log, client: Client) -> None:
     locks = [client.create(Lock, name=f"lock-{number}") for number in range(5)]
     for number, lock in enumerate(locks):
         client.call(lock, "acquire")
@@ -101,8 +95,7 @@ def test_the_report_is_limited_to_the_objects_with_most_waiters(log: Log) -> Non
     assert shown == [("lock-4", 4, 2), ("lock-3", 3, 2)]
 
 
-def test_the_report_lists_calls_that_wait_for_guards_and_joins(log: Log) -> None:
-    client = log.open()
+def test_the_report_lists_calls_that_wait_for_guards_and_joins(log: Log, client: Client) -> None:
     shelf = client.create(Shelf, name="shelf")
     jobs = client.create(WorkQueue, name="jobs")
     table = client.create(RWLock, name="table")
@@ -117,8 +110,7 @@ def test_the_report_lists_calls_that_wait_for_guards_and_joins(log: Log) -> None
     assert (found["jobs"].n_holders, found["table"].n_holders) == (1, 1)
 
 
-def test_a_shared_lock_is_reported_under_its_own_object(log: Log) -> None:
-    client = log.open()
+def test_a_shared_lock_is_reported_under_its_own_object(log: Log, client: Client) -> None:
     lock = client.create(Lock, name="lock")
     condition = client.create(Condition, Handle(lock), name="full")
     client.call(condition, "acquire")
@@ -127,8 +119,7 @@ def test_a_shared_lock_is_reported_under_its_own_object(log: Log) -> None:
     assert {each.name: (each.n_holders, each.n_waiting) for each in uses(log).used} == {"lock": (1, 0), "full": (0, 1)}
 
 
-def test_a_notified_waiter_is_reported_as_waiting_for_the_lock(log: Log) -> None:
-    client = log.open()
+def test_a_notified_waiter_is_reported_as_waiting_for_the_lock(log: Log, client: Client) -> None:
     lock = client.create(Lock, name="lock")
     condition = client.create(Condition, Handle(lock), name="full")
     client.call(condition, "acquire")
@@ -146,8 +137,7 @@ def test_a_call_for_several_locks_is_reported_at_the_one_that_is_held(log: Log) 
     assert [(each.name, each.n_waiting) for each in uses(log).used] == [("right", 1)]
 
 
-def test_holders_of_a_deleted_object_are_reported_without_its_name(log: Log) -> None:
-    client = log.open()
+def test_holders_of_a_deleted_object_are_reported_without_its_name(log: Log, client: Client) -> None:
     lock = client.create(Lock, name="lock")
     client.call(lock, "acquire")
     for executor in log.machines:
@@ -156,8 +146,7 @@ def test_holders_of_a_deleted_object_are_reported_without_its_name(log: Log) -> 
     assert (found.name, found.class_name, found.n_holders) == (None, "", 1)
 
 
-def test_the_report_is_the_same_after_a_restore(log: Log) -> None:
-    client = log.open()
+def test_the_report_is_the_same_after_a_restore(log: Log, client: Client) -> None:
     lock = client.create(Lock, name="lock")
     client.call(lock, "acquire")
     client.park(lock, "acquire")
@@ -166,8 +155,7 @@ def test_the_report_is_the_same_after_a_restore(log: Log) -> None:
     assert uses(log) == before
 
 
-def test_a_description_has_the_class_text_size_and_waiters_of_an_object(log: Log) -> None:
-    client = log.open()
+def test_a_description_has_the_class_text_size_and_waiters_of_an_object(log: Log, client: Client) -> None:
     shelf = client.create(Shelf, name="shelf")
     client.park(shelf, "borrow")
     report = decode_report(ask(log, DescribeObject("shelf", 10)))
@@ -178,8 +166,7 @@ def test_a_description_has_the_class_text_size_and_waiters_of_an_object(log: Log
     assert report.use.n_waiting == 1
 
 
-def test_the_description_of_a_large_object_is_cut_and_has_no_size(log: Log) -> None:
-    client = log.open()
+def test_the_description_of_a_large_object_is_cut_and_has_no_size(log: Log, client: Client) -> None:
     shelf = client.create(Shelf, name="shelf")
     client.call(shelf, "fill", 2_000_000)
     report = decode_report(ask(log, DescribeObject("shelf", 10)))
@@ -187,8 +174,7 @@ def test_the_description_of_a_large_object_is_cut_and_has_no_size(log: Log) -> N
     assert len(report.text) < 2_100
 
 
-def test_the_size_of_a_queue_includes_its_items(log: Log) -> None:
-    client = log.open()
+def test_the_size_of_a_queue_includes_its_items(log: Log, client: Client) -> None:
     jobs = client.create(Queue, name="jobs")
     client.call(jobs, "put", "x" * 5_000)
     size_bytes = decode_report(ask(log, DescribeObject("jobs", 10))).size_bytes
@@ -196,8 +182,7 @@ def test_the_size_of_a_queue_includes_its_items(log: Log) -> None:
     assert 5_000 < size_bytes < 6_000
 
 
-def test_the_description_of_an_unpicklable_object_names_the_fault(log: Log) -> None:
-    client = log.open()
+def test_the_description_of_an_unpicklable_object_names_the_fault(log: Log, client: Client) -> None:
     shelf = client.create(Shelf, name="shelf")
     client.call(shelf, "spoil")
     report = decode_report(ask(log, DescribeObject("shelf", 10)))
@@ -238,8 +223,7 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
 
 
 @pytest.mark.parametrize("command", [EndSession(77, 10), ListUses(10, 77)])
-def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListUses) -> None:
-    client = log.open()
+def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListUses, client: Client) -> None:
     if isinstance(command, EndSession):
         assert refused(client.ask(command)) == "ConfigurationError"
     else:
