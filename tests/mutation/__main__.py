@@ -17,7 +17,7 @@ from pathlib import Path
 
 import coverage
 
-from tests.mutation.drawing import FOLDERS, Mutant, difference, draw
+from tests.mutation.drawing import FOLDERS, Mutant, difference, draw, lines_changed_since
 from tests.mutation.running import DURATIONS, FAILED, LINES, file_of, record, run
 
 #: A fork need not import pytest again. This process never imports the package, so a fork gets the mutant.
@@ -29,12 +29,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.mutation", description=__doc__)
     parser.add_argument("--count", type=int, default=100, help="how many mutants to draw")
     parser.add_argument("--seed", type=int, default=0, help="the same seed draws the same mutants of the same code")
+    parser.add_argument("--since", metavar="COMMIT", help="draw only from lines that were added or changed after it")
+    parser.add_argument("--folder", help="draw only from this folder of the package, and run only tests/FOLDER")
     arguments = parser.parse_args()
+    lines = lines_changed_since(arguments.since) if arguments.since else None
+    folders = [arguments.folder] if arguments.folder else FOLDERS
     enter_copy(Path("build", "mutants").resolve())
-    recording = _FORKING.Process(target=record, args=(FOLDERS,))
+    mutants, caught = list(islice(filter(Mutant.compiles, draw(arguments.seed, folders, lines)), arguments.count)), 0
+    if not mutants:
+        sys.exit("There is no mutant to draw. Check --since and --folder.")
+    recording = _FORKING.Process(target=record, args=(folders, [f"tests/{arguments.folder or ''}"]))
     recording.start()
     recording.join()
-    mutants, caught = draw(arguments.count, arguments.seed), 0
     path, tests = mutants[0].path, dict(islice(tests_of(mutants[0]).items(), 10))
     if failure := first_failure(path, path.read_text(encoding="utf-8"), tests):
         sys.exit(f"The code fails without any mutant, so all mutants would count as caught. The cause is {failure}.")
@@ -80,7 +86,6 @@ def tests_of(mutant: Mutant) -> dict[str, float]:
 def first_failure(path: Path, mutated: str, tests: dict[str, float]) -> str | None:
     """Run tests while a file has other contents. Return the first that fails or hangs, or None if all pass."""
     source = path.read_text(encoding="utf-8")
-    compile(mutated, path, "exec")  # A syntax error must not count as caught.
     FAILED.write_text("an error outside of any test")
     _write(path, mutated)
     process = _FORKING.Process(target=run, args=(tests,))

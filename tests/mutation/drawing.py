@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import difflib
 import random
-from collections.abc import Iterator
+import re
+import subprocess
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -57,14 +59,33 @@ class Mutant:
     def apply(self, source: str) -> str:
         return str(mutate_code(source, self.operator, self.occurrence))
 
+    def compiles(self) -> bool:
+        """Return False for a mutant such as ``if not x := y``. Its syntax error must not count as caught."""
+        try:
+            compile(self.apply(self.path.read_text(encoding="utf-8")), self.path, "exec")
+        except SyntaxError:
+            return False
+        return True
 
-def draw(count: int, seed: int) -> list[Mutant]:
-    """Draw from the package in the current directory. A larger sample begins with the smaller one."""
+
+def lines_changed_since(commit: str) -> set[tuple[Path, int]]:
+    """Return the lines of the package that were added or changed after a commit. Renaming a file changes none."""
+    command = ["git", "diff", "--find-renames", "--unified=0", "--no-prefix", "--no-color", commit, "concoord_ray"]
+    changed: set[tuple[Path, int]] = set()
+    for file in subprocess.check_output(command, encoding="utf-8").split("\n+++ ")[1:]:
+        path = Path(file.partition("\n")[0])
+        for first, count in re.findall(r"^@@ \S+ \+(\d+),?(\d*) @@", file, re.MULTILINE):
+            changed.update((path, int(first) + offset) for offset in range(int(count or 1)))
+    return changed
+
+
+def draw(seed: int, folders: Sequence[str], lines: set[tuple[Path, int]] | None) -> list[Mutant]:
+    """Shuffle the mutants of some folders of the package in the current directory, or only those of some lines."""
     operators = [ForgetStatement(), *(get_operator(f"core/{name}")() for name in _OPERATORS)]
-    paths = [path for folder in FOLDERS for path in sorted(Path("concoord_ray", folder).glob("*.py"))]
+    paths = [path for folder in folders for path in sorted(Path("concoord_ray", folder).glob("*.py"))]
     mutants = [mutant for path in paths for mutant in _mutants_of(path, operators)]
     random.Random(seed).shuffle(mutants)
-    return mutants[:count]
+    return [mutant for mutant in mutants if lines is None or (mutant.path, mutant.line) in lines]
 
 
 def difference(source: str, mutated: str) -> str:

@@ -8,6 +8,7 @@ import os
 import resource
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import coverage
@@ -64,12 +65,12 @@ def file_of(test: str) -> str:
     return test.partition("::")[0]
 
 
-def record(folders: tuple[str, ...]) -> None:
-    """Run the quick tests, and write ``LINES`` and ``DURATIONS``."""
+def record(folders: Sequence[str], tests: Sequence[str]) -> None:
+    """Run the quick ones of some tests, and write ``LINES`` and ``DURATIONS``."""
     lines = coverage.Coverage(str(LINES), include=[f"concoord_ray/{name}/*" for name in folders], config_file=False)
     recorder = Recorder(lines)
     with lines.collect():
-        pytest.main([*_OPTIONS, "--tb=line", "-m", "not (ray or slow)"], plugins=[recorder])
+        pytest.main([*_OPTIONS, "--tb=line", "-m", "not (ray or slow)", *tests], plugins=[recorder])
     lines.save()
     DURATIONS.write_text(json.dumps(recorder.durations_s))
 
