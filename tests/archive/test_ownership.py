@@ -130,6 +130,18 @@ def test_a_guests_members_claim_only_with_a_higher_generation_than_the_last_owne
     assert isinstance(next_step(record, seen), step)
 
 
+@pytest.mark.parametrize(
+    ("earlier", "state", "left"),
+    [
+        (CALL, OwnershipState.CLIENT, CALL),
+        (CALL, OwnershipState.OWNER, STAND_BY),
+        (STAND_BY, OwnershipState.CLIENT, STAND_BY),
+    ],
+)
+def test_a_failed_take_over_is_withdrawn(earlier: DesiredState, state: OwnershipState, left: DesiredState) -> None:
+    assert ownership.withdrawn(OwnershipRecord("blue", DesiredState.OWN, state), DesiredState.OWN, earlier) is left
+
+
 def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
     release = Manifest(1, ManifestKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
     seen: Any = SimpleNamespace(last=release, is_silent=True, successor_is_busy=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 from typing import Any, ClassVar
 
@@ -17,6 +16,7 @@ from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import (
     BoundedSemaphore,
     Condition,
+    Counter,
     Event,
     Map,
     Queue,
@@ -28,7 +28,6 @@ from concoord_ray.objects import (
 )
 from concoord_ray.objects.locks import Lock
 from concoord_ray.protocol.commands import (
-    RULES_0_2,
     Acknowledge,
     Batch,
     Call,
@@ -36,10 +35,14 @@ from concoord_ray.protocol.commands import (
     Cancel,
     CloseSession,
     Delete,
+    Entry,
     FaultKind,
+    LinkShards,
     ListObjects,
     Resume,
+    encode_message,
 )
+from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.store.object_table import refuse
 from tests.machine.log import (
@@ -61,6 +64,7 @@ from tests.machine.test_quarantine import Fixed, JudgedLog, Worker, in_cents
 
 def family(client: Client, cls: type, *args: Any, name: str = "all", idle_ttl_s: float | None = None) -> int:
     command = replace(creation(cls, *args, name=name), is_family=True, idle_ttl_s=idle_ttl_s)
+    command = replace(command, given={IDLE_TTL: str(idle_ttl_s)} if idle_ttl_s else {})
     return int(result(client.ask(command)).object_id)
 
 
@@ -248,24 +252,6 @@ def test_a_call_that_waits_for_its_guard_still_gets_the_key_among_its_arguments(
     assert [result(each) for each in client.send(calling(gate, "add"))] == [1, False]
 
 
-def test_a_subclass_stays_unless_it_says_itself_when_it_is_as_new(log: JudgedLog, client: Client) -> None:
-    class Counting(Lock):
-        count = 0
-
-        def note(self, by: int) -> None:
-            self.count += by
-
-    class Declaring(Counting):
-        def _is_as_new(self, new: Any) -> bool:
-            return self.count == 0 and super()._is_as_new(new)
-
-    for cls in (Counting, Declaring):
-        locks = family(client, cls, name=cls.__name__)
-        for by in (0, 1):
-            ask(client, locks, by, "note", by)
-    assert names(log) == ["Counting", "Counting[0]", "Counting[1]", "Declaring", "Declaring[1]"]
-
-
 def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog, client: Client) -> None:
     queues, other = family(client, Queue), log.open()
     for is_cancelled in (True, False):
@@ -278,17 +264,36 @@ def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog
     assert names(log) == ["all"]
 
 
-def test_containers_stay_in_a_log_of_an_earlier_release_and_go_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
-        client = Log().open()
-        families = [family(client, cls, name=cls.__name__) for cls in (Map, Event)]
-        for each in families:
-            ask(client, each, 1, "clear")
-        assert names(client.log) == ["Map", "Event", "Map[1]", "Event[1]"]
-    for each, key in itertools.product(families, (2, 1)):
-        ask(client, each, key, "clear")
-    assert names(client.log) == ["Map", "Event"]
+def test_a_family_whose_deletion_has_begun_serves_no_key_and_keeps_its_name(log: JudgedLog, client: Client) -> None:
+    workers, shards = family(client, Worker), (("there", 7),)
+    ask(client, workers, 1, "add")
+    assert result(client.ask(LinkShards(workers, shards))).shards == shards
+    client.ask(Delete(workers, is_trial=True))
+    assert (names(log), log.machines[1].objects[workers].info.shards) == (["all", "all[1]"], shards)
+    client.ask(Delete(workers, keeps_name=True))
+    again = replace(creation(Worker, name="all", get_if_exists=True), is_family=True)
+    refusals = [refused(client.ask(each)) for each in (of_key(workers, 1, "add"), LinkShards(workers, ()), again)]
+    assert (names(log), refusals) == (["all"], ["NoSuchObject", "NoSuchObject", "ConfigurationError"])
+
+
+def test_a_name_is_refused_to_another_kind_of_object_and_to_another_list_of_ensembles(client: Client) -> None:
+    client.create(Worker, name="all[1]")
+    workers, again = family(client, Worker), creation(Worker, name="all", get_if_exists=True)
+    for command in (of_key(workers, 1, "add"), creation(Worker, name="all[2]"), again):
+        assert refused(client.ask(command)) == "ObjectExists"
+    assert refused(client.ask(replace(again, is_family=True, ensembles=("a", "b")))) == "ConfigurationError"
+    assert refused(client.ask(of_key(id_of(client.log, "all[1]"), 1, "add"))) == "NoSuchObject"
+
+
+def test_a_constructor_that_raises_fails_its_call_and_leaves_no_object(log: JudgedLog, client: Client) -> None:
+    class Picky(Worker):
+        def __init__(self) -> None:
+            self.total = 6 // int(concoord.key())
+
+    workers = family(client, Picky)
+    assert isinstance(error(client.ask(of_key(workers, 0, "add"))), ZeroDivisionError)
+    assert [(each.method, each.kind) for each in log.applied.raised] == [("Picky.__init__", FaultKind.CONSTRUCTOR)]
+    assert (names(log), ask(client, workers, 2, "add")) == (["all"], 4)
 
 
 # Idle keys.
@@ -312,6 +317,23 @@ def test_idle_keys_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None
     begin_anew(log.machines[0].state)  # As the next comparison of the replicas does.
     assert (names(log), log.applied.next_deadline_ns) == (["all"], None)
     assert len(log.machines[0].snapshot()) < before + 20
+
+
+def test_a_key_is_read_outside_the_log_only_in_the_round_of_its_last_call(log: JudgedLog, client: Client) -> None:
+    def is_read(family_id: int) -> bool:
+        reply = log.machines[1].read(Entry(client.session, -1, (), encode_message(of_key(family_id, 1, "getvalue"))))
+        return reply is not None and describe(reply) == "value 1"
+
+    both = family(client, Counter, idle_ttl_s=8), family(client, Counter, name="lasting")
+    assert not any(map(is_read, both))
+    for each in both:
+        ask(client, each, 1, "increment")
+    for seconds, expected in ((0.9, [True, True]), (0.2, [False, True])):
+        log.pass_time(seconds)
+        assert list(map(is_read, both)) == expected
+    ask(client, both[0], 1, "getvalue")
+    assert is_read(both[0])
+    assert (len(idle(log, 9)), idle(log, 1)) == (3, ["lasting", "lasting[1]"])
 
 
 def test_slots_that_were_stamped_before_a_read_do_not_end_its_object() -> None:
@@ -366,7 +388,8 @@ def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client:
         ask(client, friends, 1, "add")
     assert names(log)[2:] == ["all[1]", "all[2]", "all[6]", "all[5]"]
     assert [result(each) for each in client.send(of_key(friends, 5, "add"))] == [1, 7]
-    assert idle(log, 10) == ["all"]
+    ask(client, family(client, Friend, name="pair", idle_ttl_s=8), 1, "know", given=(2,))
+    assert idle(log, 10) == ["all", "pair"]
 
 
 # Quarantine, upgrade and restore.

@@ -1,15 +1,21 @@
-"""A wall clock that jumps changes ``now()`` while it is wrong, and no duration."""
+"""A wall clock that jumps changes ``now()`` while it is wrong, and no duration. Each call has a later time."""
 
 from __future__ import annotations
 
+import datetime as dt
+import time
+from typing import Any
+
 import pytest
 
+import concoord_ray as concoord
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Map, RateLimiter, Set
-from concoord_ray.protocol.commands import RULES_0_1, RULES_VERSION, Batch, Entry
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, Entry
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import now
-from tests.machine.log import SECOND_NS, Client, Log
+from tests.executor.test_sandbox import BEGAN_NS, SandboxedLog
+from tests.machine.log import SECOND_NS, Client, Log, calling
 from tests.machine.test_reinstate import Alarmed, reinstated
 
 DAY_S = 86_400
@@ -148,3 +154,53 @@ def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_lef
             client.call(limiter, "acquire", timeout=0),
         )
         assert found == (is_over,) * 3
+
+
+class Stamps:
+    """Notes the clocks in plain calls, in guarded calls and in timers."""
+
+    def __init__(self) -> None:
+        self.seen: list[tuple[Any, ...]] = []
+        self.is_open, self.waited = False, 0
+
+    def note(self, *, opens: bool = False) -> None:
+        self.is_open |= opens
+        self.seen.append((time.time(), dt.datetime.now(dt.timezone.utc), time.monotonic(), concoord.now()))
+
+    @concoord.when(lambda self: self.is_open)
+    def note_when_open(self) -> None:
+        self.note()
+
+    def note_later(self) -> None:
+        concoord.call_later(1, self.ring, time.monotonic_ns())
+
+    def ring(self, since_ns: int) -> None:
+        self.waited += time.monotonic_ns() - since_ns >= SECOND_NS
+        self.note()
+
+    def report(self) -> tuple[int, list[tuple[Any, ...]]]:
+        return self.waited, self.seen
+
+
+def stamps(rules_version: int) -> Any:
+    log = SandboxedLog(rules_version=rules_version)
+    client = log.open()
+    noted = client.create(Stamps)
+    for passed_ns in (0, 2000, SECOND_NS, 1):
+        log.time_ns += passed_ns
+        methods = ["note_when_open", "note", "note_later"] * 5
+        opening = calling(noted, "note", opens=passed_ns > 0)
+        log.decide(*(client.entry(calling(noted, each)) for each in methods), client.entry(opening))
+    return client.call(noted, "report")
+
+
+def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> None:
+    waited, seen = stamps(RULES_VERSION)
+    assert (waited, len(seen)) == (10, 54)
+    for clock in zip(*seen, strict=True):
+        assert list(clock) == sorted(set(clock))
+    assert seen[-1][0] == pytest.approx(BEGAN_NS / 1e9 + 2, abs=1e-4)
+
+
+def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:
+    assert len({each[0] for each in stamps(RULES_0_2)[1]}) == 3  # A float hides the last nanosecond.

@@ -7,12 +7,14 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
+from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION
-from tests.machine.log import Handle
-from tests.objects.calls import RestoredStory, Story
+from tests.machine.log import Handle, calling
+from tests.objects.calls import RestoredStory, Story, outcome
 
 EXCLUSIVE = pytest.mark.parametrize(
     ("cls", "acquire", "release"),
@@ -103,6 +105,48 @@ def test_a_late_release_by_another_thread_of_the_holder_frees_nothing(cls: type)
     story.does("b", "acquire")
     story.waits_for(1)
     assert (story.does("a:2", "release"), holders(story)) == ({"a:2": GrantLost}, ["main"])
+
+
+@pytest.mark.parametrize(
+    ("caller", "block", "name", "extended"),
+    [
+        ("a:1", None, None, ["outer", "inner"]),
+        ("a:2", None, None, ["other"]),
+        ("a:3", None, None, RuntimeError),
+        ("a:1", BlockId("1", 1), None, ["outer"]),
+        ("a:3", BlockId("1", 1), None, ["outer"]),
+        ("a:3", BlockId("1", 3), None, ["inner"]),
+        ("a:2", BlockId("1", 2, is_open=False), None, ["other"]),
+        ("a:3", BlockId("1", 2, is_open=False), None, GrantLost),
+        ("b:1", None, "inner", ["inner"]),
+        ("b:1", None, "expired", GrantLost),
+        ("a:1", None, "unknown", GrantLost),
+    ],
+)
+def test_an_extension_renews_only_the_grants_that_it_means(caller: str, block: Any, name: Any, extended: Any) -> None:
+    def call(who: str, block: BlockId | None, method: str, *args: Any, **kwargs: Any) -> Any:
+        command = calling(story.object_id, method, *args, owner=who[2:], **kwargs)
+        return outcome(story.session(who[0]).ask(replace(command, block=block)))
+
+    story = RestoredStory(Semaphore, 4)
+    grants = {"outer": ("a:1", BlockId("1", 1)), "inner": ("a:1", BlockId("1", 2)), "other": ("a:2", None)}
+    for label, grant in {**grants, "expired": ("c:1", None)}.items():
+        call(*grant, "acquire", ttl=5 if label in grants else 1, name=label)
+    story.passes(1)
+    answer = call(caller, block, "extend", 60, name=name)
+    assert call("b:1", None, "release", name="expired") is GrantLost
+    story.passes(5)
+    assert ([each.name for each in story.read("inspect").holders] if answer is True else answer) == extended
+
+
+@pytest.mark.parametrize(("other", "name"), [("a:2", None), ("a:1", "watched")])
+def test_lost_waits_for_its_own_permit_alone(other: str, name: str | None) -> None:
+    story = Story(Semaphore, 2)
+    story.does("a:1", "acquire", name="watched")
+    story.does(other, "acquire", name="other")
+    assert story.does("a:1", "lost", name=name) == {}
+    assert story.does("b", "release", name="other") == {"b": None}
+    assert story.does("b", "release", name="watched") == {"b": None, "a:1.lost": False}
 
 
 def test_a_token_names_an_expired_grant_in_any_process() -> None:

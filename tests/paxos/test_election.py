@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import pytest
 
-from concoord_ray.paxos.election import Candidacy, LeaderElection
+from concoord_ray.paxos.election import Candidacy, LeaderElection, MajorityTimes
 from concoord_ray.paxos.messages import BOTTOM
 from tests.paxos.pieces import CONFIG, ballot, replica
 
@@ -63,3 +64,14 @@ def test_a_follower_follows_the_leader_with_the_highest_ballot() -> None:
     one.follow(replica(2), ballot(4, 2), 0.0)
     assert one.leader_ballot == ballot(5, 1)
     assert one.candidacy is Candidacy.FOLLOWER
+
+
+def test_the_time_to_a_majority_is_known_from_six_seconds_of_quickest_rounds_until_three_seconds_later() -> None:
+    times = MajorityTimes()
+    for sample in range(24):
+        assert times.quantile_s(0, sample / 4) == math.inf
+        for later_s, took_s in ((0, 100), (0.1, 24 - sample), (0.2, 50)):
+            times.add(took_s, sample / 4 + later_s)
+    assert [times.quantile_s(*each) for each in ((0, 8.75), (0.75, 8.75), (0, 8.8))] == [1, 19, math.inf]
+    times.add(1, 8.8)
+    assert times.quantile_s(0, 8.8) == math.inf

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 from msgspec.structs import replace
 
@@ -460,3 +462,51 @@ def test_p2a_is_never_sent_with_two_values_in_one_ballot() -> None:
             if isinstance(message, P2a):
                 assert given.setdefault((message.ballot, message.slot), message.value) == message.value
     assert len(given) == 20
+
+
+# Slow links and followers that lag.
+
+
+def test_a_leader_says_that_it_is_far_after_three_slow_rounds_in_a_row() -> None:
+    one, said = leader(), []
+    for now_s, took_s in enumerate((0.02, 0.02, 0.02, 0.005), 1):
+        one.confirm(now_s)
+        pong_from(one, 0, 1, promised=one.leader.ballot, now_s=now_s + took_s)
+        one.connected(replica(1), now_s + 0.5)
+        said += [each.is_far for _, each in sent(one.outputs) if isinstance(each, Heartbeat)]
+    assert said == [False, False, True, False]
+
+
+@pytest.mark.parametrize(("is_far", "slow_link"), [(False, ""), (True, ""), (False, "slow")])
+def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far: bool, slow_link: str) -> None:
+    one, heartbeat, n_rounds = follower(), Heartbeat(0, ballot(1, 1), 0, 0, is_far=is_far), 0
+    one.slow_link, one.asked_pace = slow_link, 0.5
+    for beat in range(72):
+        for _ in range(2):
+            one.receive(replica(1), heartbeat, beat / 8)
+        for to, each in sent(one.outputs):
+            if isinstance(each, Ping):
+                n_rounds += to == acceptor(0)
+                one.receive(to, Pong(0, ballot(1, 1), each.nonce, 0), beat / 8 + (to.index + 1) / 64)
+    assert n_rounds == (24 if is_far or slow_link else 0)
+    for one.is_lagging, majority_s in ((True, math.inf), (False, 2 / 64 if n_rounds else math.inf)):
+        one.receive(replica(1), heartbeat, 9.0)
+        assert sent(one.outputs)[0] == (replica(1), Progress(0, 0, 0, majority_s=majority_s, pace=0.5))
+
+
+def test_only_a_leader_keeps_the_slowest_pace_that_is_asked_for() -> None:
+    one = leader()
+    for index, pace in ((1, 0.5), (2, 0.75)):
+        one.receive(replica(index), Progress(0, 0, 0, pace=pace), 0.0)
+    assert one.pace == 0.5
+    one.abdicate(0.0)
+    assert one.pace == 1
+
+
+@pytest.mark.parametrize("is_lagging", [False, True])
+def test_a_follower_that_lags_is_the_last_candidate(is_lagging: bool) -> None:
+    one = follower(2)
+    one.receive(replica(1), Heartbeat(0, ballot(1, 1), 0, 0), 0.0)
+    one.is_lagging = is_lagging
+    one.disconnected(replica(1), 1.0)
+    assert one.election.deadline_s >= 1.2 if is_lagging else one.election.deadline_s == 1

@@ -15,11 +15,12 @@ import msgspec
 import pytest
 
 from concoord_ray.pickling import values
+from concoord_ray.pickling.bytecode import bind
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import Client, Log, calling, error, no_handles, refused, result
-from tests.machine.restored import RestoredLog
+from tests.machine.restored import AlwaysRestoredLog, RestoredLog
 from tests.pickling.releases import Load
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -589,6 +590,40 @@ def test_a_cached_result_that_cannot_be_pickled_is_warned_of_and_not_kept(load: 
     assert caught[0].lineno == 2
     log.restore()
     assert client.call(packer, "size") == 4
+
+
+@pytest.mark.parametrize("options", ["2", "2, True", "None"])
+@pytest.mark.parametrize("where", ["function", "self.method", "self.made"])
+def test_a_cache_that_is_restored_before_each_call_hits_as_pythons_does(load: Load, options: str, where: str) -> None:
+    source = f"""
+        import functools
+        RUNS = []
+        def run(*args, **kwargs): RUNS.append(1); return len(RUNS)
+        function = functools.lru_cache({options})(run)
+        class Cached:
+            def __init__(self): self.made = functools.lru_cache({options})(run)
+            @functools.lru_cache({options})
+            def method(self, *args, **kwargs): return run()
+            def call(self, *args, **kwargs): return {where}(*args, **kwargs), {where}.cache_info().currsize
+            def clear(self): {where}.cache_clear()
+    """
+    client = AlwaysRestoredLog().open()
+    ours, pythons = client.create(load(source).Cached), load(source).Cached()
+    for args in ((1,), (2,), (1,), (3,), (1,), (2,), (1, 2), (1.0, 2), ("n", 1), (), (1,), ()):
+        kwargs = {} if args else {"n": 1}
+        assert client.call(ours, "call", *args, **kwargs) == pythons.call(*args, **kwargs)
+    assert client.call(ours, "clear") is pythons.clear()
+    assert client.call(ours, "call", 1) == pythons.call(1)
+
+
+def test_each_variable_of_a_function_can_be_set() -> None:
+    def function(given: int, first: int = 1, second: int = 2, *, named: int = 3) -> tuple[int, ...]:
+        return given, first, second, named, outer
+
+    outer = 4
+    for name, value in {"first": 5, "named": 7, "outer": 8}.items():
+        bind(function, name, value)  # type: ignore[arg-type]
+    assert function(0) == (0, 5, 2, 7, 8)
 
 
 def test_caches_work_within_a_command() -> None:

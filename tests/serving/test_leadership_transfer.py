@@ -1,11 +1,17 @@
-"""A leader whose executor is stuck hands over, but only to a replica that has passed it."""
+"""A leader whose executor is stuck or whose link is slow hands over, but only to a replica that would do better."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.objects import Counter
+from concoord_ray.paxos.messages import Progress, TakeOver
+from concoord_ray.serving.leadership_transfer import SlowLink
 from tests.machine.log import calling
+from tests.paxos import pieces, test_replica
 from tests.support.cluster import Cluster, Node
 
 
@@ -85,3 +91,60 @@ def test_after_a_restart_of_all_replicas_each_lags_until_it_has_replayed_the_log
     leader.is_stuck = False
     cluster.settle()
     assert set(leader.service.replica.lagging) == {0, 1, 2} - {leader.me.index}
+
+
+class FarLeader:
+    """A leader whose pings take a quarter of a second. Replica 2 is nearer than replica 1."""
+
+    def __init__(self, **reported: Any) -> None:
+        self.replica, self.now_s = test_replica.leader(), 0.0
+        self.link = SlowLink(self.replica)
+        for index, majority_s in ((1, 0.11), (2, 0.1)):
+            progress = replace(Progress(0, 0, 0, majority_s=majority_s), **reported)
+            self.replica.receive(pieces.replica(index), progress, 0.0)
+
+    def run(self, seconds: float, own_s: float = 0.25) -> list[tuple[float, int | bool]]:
+        """Return when it has begun to pause (True), has ended that (False), or has handed over (to that index)."""
+        one, events = self.replica, []
+        for _ in range(int(8 * seconds)):
+            self.now_s += 1 / 8
+            was_pausing = one.is_pausing
+            one.majority_times.add(own_s, self.now_s)
+            self.link.tick(self.now_s)
+            happened = [to.index for to, each in pieces.sent(one.outputs) if type(each) is TakeOver]
+            events += [(self.now_s, each) for each in happened + [one.is_pausing] * (one.is_pausing != was_pausing)]
+        return events
+
+
+def test_a_far_leader_pauses_and_hands_over_to_the_nearest_replica_that_it_has_not_just_tried(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    far = FarLeader()
+    assert far.run(10) == [(6, True), (6.875, 2), (7, False)]
+    assert "to replica 2: a majority answers it in 0.250 s, and replica 2 in 0.100 s" in caplog.text
+    for seconds, expected in ((10, [1]), (280, []), (10, [2])):
+        far.replica.leader.is_leading = True
+        assert [each for _, each in far.run(seconds) if type(each) is int] == expected
+    far.run(1, own_s=0.125)
+    assert far.replica.slow_link
+    far.run(1, own_s=0.12)
+    assert not far.replica.slow_link
+    far.replica.leader.is_leading = True
+    assert [each for _, each in far.run(10) if type(each) is int] == [2]
+
+
+@pytest.mark.parametrize("reported", [{"majority_s": 0.12}, {"is_wrong": True}])
+def test_a_far_leader_stays_unless_a_sound_replica_is_much_nearer(reported: dict[str, Any]) -> None:
+    assert FarLeader(**reported).run(10) == []
+
+
+@pytest.mark.parametrize("obstacle", ["a slot in flight", "a follower that is behind", "a quick ping"])
+def test_a_pause_ends_if_the_leader_cannot_hand_over_or_need_not(obstacle: str) -> None:
+    far = FarLeader()
+    if obstacle == "a slot in flight":
+        far.replica.propose(b"", 0.0)
+    far.replica.truncation.below = obstacle == "a follower that is behind"
+    assert far.run(6) == [(6, True)]
+    assert not far.replica.may_confirm
+    own_s, ends_at_s = (0.2, 6.125) if obstacle == "a quick ping" else (0.25, 9.875)
+    assert far.run(6, own_s) == [(ends_at_s, False)]

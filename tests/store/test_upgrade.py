@@ -6,6 +6,7 @@ import threading
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
@@ -162,6 +163,29 @@ def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client
     assert client.call(account, "add") == 1004
     assert client.upgrade(account, load(FIRST).Account, force=True) == 4
     assert client.call(account, "add") == 1005
+    forced = upgrading(account, load(FIRST).Account, double, force=True)
+    assert [result(client.ask(replace(forced, upgrade_id=each))).version for each in (b"a", b"a", b"b")] == [5, 5, 6]
+    assert client.call(account, "add") == 4021
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "ids = itertools.count(1)\ndef count(): return next(ids)",
+        "def make(n):\n def count():\n  nonlocal n; n += 1; return n\n return count\ncount = make(0)",
+        "def count(one=1, seen=[], last=0): seen.append(one); return sum(seen) + last",
+        "def count(*, seen=[]): seen.append(1); return len(seen)",
+        "def count(): count.n += 1; return count.n\ncount.n = 0",
+        "seen = functools.cache(lambda: [])\ndef count(): seen().append(1); return len(seen())",
+    ],
+    ids=["iterator", "closure", "default", "keyword default", "attribute", "cache"],
+)
+def test_what_functions_keep_outlasts_snapshots_and_upgrades(client: Client, load: Load, source: str) -> None:
+    source = f"import functools, itertools\n{source}\nclass Ids:\n def next(self): return count() * 1"
+    ids = client.create(load(source).Ids)
+    assert [client.call(ids, "next") for _ in range(3)] == [1, 2, 3]
+    client.upgrade(ids, load(source.replace("count() * 1", "count() * 10")).Ids)
+    assert [client.call(ids, "next") for _ in range(2)] == [40, 50]
 
 
 def test_other_members_keep_their_class_until_their_own_upgrade(client: Client, load: Load) -> None:
