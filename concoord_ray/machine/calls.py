@@ -28,7 +28,7 @@ from concoord_ray.errors import (
     Overloaded,
     ResultTooLarge,
 )
-from concoord_ray.machine.reply_digests import SlotReplies
+from concoord_ray.machine.reply_digests import CALLING_BACK, SlotReplies
 from concoord_ray.machine.state import ReplicatedState, StoredState
 from concoord_ray.machine.state_digests import note_run
 from concoord_ray.pickling.exceptions import error_summary, error_text
@@ -216,7 +216,7 @@ class Calls(TableEffects):
             return
         if replies is None or (object_id, method) not in replies.entries:
             record = state.objects.record(object_id)
-            if record is None or not record.group.has_user_code:
+            if record is None or not (record.group.has_user_code or method in CALLING_BACK):
                 return
             note_run(state, object_id, method)
             if state.rules_version <= RULES_0_2:

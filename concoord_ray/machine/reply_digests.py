@@ -3,28 +3,26 @@
 The leader logs its digests in a later batch. Until then a replica's own digests are part of its state, so that a
 snapshot from between the two slots does not escape the check.
 
-Only groups with code of a user's are digested. The shipped classes answer by the log alone, whatever is installed.
+Only calls that may run code of a user's are digested. The shipped classes answer by the log alone, whatever is
+installed.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
-from concoord_ray.pickling.comparing import ResultSampler
-from concoord_ray.pickling.digest import PLAIN
+from concoord_ray.pickling.comparing import ResultHasher
 from concoord_ray.pickling.exceptions import error_summary
-from concoord_ray.protocol.commands import FaultKind, FaultRecord, MethodFlag, Outcome, ReplyDigests, encode_plain
-from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.protocol.commands import FaultKind, FaultRecord, MethodFlag, Outcome, ReplyDigests
 from concoord_ray.store.groups import Group, Record
 from concoord_ray.store.object_table import ObjectTable
 from concoord_ray.store.sessions import Answer
 
-#: The digest of a result covers at most this many of the values in it, unless it is a flat list, tuple or dict.
-_RESULT_BUDGET = 64
+#: The methods of shipped classes that call a function of the caller's.
+CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})
 _NAMED_READS = 8
 
 
@@ -45,14 +43,10 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             return b"waits"
         if answer.outcome is Outcome.RAISED:
             return error_summary(answer.payload).partition(":")[0].replace(" ", ".").rpartition(".")[2].encode()
-        if (flat := _if_flat(result)) is not None:
-            with contextlib.suppress(OverflowError, UnicodeEncodeError):  # MessagePack cannot express these.
-                return encode_plain(flat)
-        records = (objects.group(object_id) or Group()).objects.values()
-        sampler = ResultSampler(self.digests.slot, (each.instance for each in records))
-        summary = sampler.digest(result, _RESULT_BUDGET)
-        if sampler.versions:
-            self.digests.versions.setdefault(object_id, {}).update(sampler.versions)
+        hasher = ResultHasher(self.digests.slot, lambda: _instances(objects.group(object_id) or Group()))
+        summary = hasher.hashed(result)
+        if hasher.versions:
+            self.digests.versions.setdefault(object_id, {}).update(hasher.versions)
         return summary
 
     def faults(self, logged: ReplyDigests, objects: ObjectTable) -> Iterator[FaultRecord]:
@@ -73,13 +67,8 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
                 )
 
 
-def _if_flat(result: Any) -> Any:
-    """Return a list or tuple of plain values as it is, and a dict of them by name as sorted items. Else return None."""
-    if type(result) is dict:
-        is_flat = all(type(key) is str and identity(type(value)) in PLAIN for key, value in result.items())
-        return sorted(result.items()) if is_flat else None
-    is_sequence = type(result) is tuple or type(result) is list
-    return result if is_sequence and PLAIN.issuperset(map(identity, map(type, result))) else None
+def _instances(group: Group) -> list[Any]:
+    return [record.instance for record in group.objects.values()]
 
 
 def _cause(record: Record) -> str:

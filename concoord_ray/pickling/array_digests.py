@@ -65,7 +65,8 @@ def _buffer(value: Any) -> list[Any]:
 def _array(value: Any) -> list[Any]:
     plain = sys.modules["numpy"].asarray(value)
     own = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
-    return [*_flat(plain.dtype, plain.shape, lambda start, stop: plain.flat[start:stop]), own or None]
+    items = plain.reshape(-1) if plain.flags.c_contiguous else plain.flat  # A slice of ``flat`` is slow.
+    return [*_flat(plain.dtype, plain.shape, lambda start, stop: items[start:stop].copy()), own or None]
 
 
 def _masked_array(value: Any) -> list[Any]:
@@ -254,7 +255,11 @@ def _polars_frame(value: Any) -> list[Any]:
 
 
 def _polars_series(value: Any) -> list[Any]:
-    return [value.name, Items(len(value), lambda start, stop: value.slice(start, stop - start).to_list())]
+    def cut(start: int, stop: int) -> Any:
+        part = value.slice(start, stop - start)
+        return (part.to_physical() if part.dtype.is_temporal() else part).to_list()  # Numbers are quicker to read.
+
+    return [value.name, Items(len(value), cut)]
 
 
 #: The reader for each class and its subclasses, by the package and the name of the class. Versions of a package

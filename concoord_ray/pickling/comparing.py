@@ -7,7 +7,8 @@ items and labels, however they are stored (``array_digests``).
 They differ in which mistake is the worse one:
 
 - A ``Sampler`` must never find equal values different, since a repair or a quarantine would follow. So it leaves out
-  whatever it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget.
+  whatever it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget,
+  which a ``ResultHasher`` has not.
 - ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
   ``==`` ignores too, and raises if there is something that it cannot read.
 """
@@ -20,13 +21,15 @@ import dis
 import enum
 import functools
 import hashlib
+import marshal
 import math
 import re
 import sys
+import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
-from itertools import islice
+from itertools import chain, islice
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -38,6 +41,7 @@ from concoord_ray.pickling.array_digests import READERS, SAMPLE_READERS, Items, 
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.code_versions import goes_by_value, name_of
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
+from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
@@ -45,8 +49,10 @@ from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
-#: The budget for a result that has a table in it.
-_TABLE_BUDGET = 1000
+#: The parts of a result count down to this depth.
+_RESULT_DEPTH = 24
+#: Of more objects than this in one container of a result, only so many count, since each costs microseconds.
+_RESULT_ITEMS = 10_000
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 #: Where pydantic 2 and 1 note which fields were given.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
@@ -233,30 +239,78 @@ class Sampler(_ContentWalk):
         return budget - left
 
 
-class ResultSampler(Sampler):
-    """Computes the digest of a result. It goes into the log, and may be compared years later with other libraries.
+class ResultHasher(Sampler):
+    """Hashes all of a result. The hash goes into the log, and may be compared years later with other libraries.
 
-    An object is quarantined if equal results get different digests. So neither the order of a dict counts, nor the
+    An object is quarantined if equal results get different hashes. So neither the order of a dict counts, nor the
     module of a class, nor the private attributes of a library's object, which are often caches.
+
+    A result is read as a tree that ends at ``_RESULT_DEPTH``, so cycles and shared parts make no difference. Each part
+    is read once for each depth at which it occurs.
     """
 
-    def __init__(self, seed: int, replicated: Iterable[Any]) -> None:
-        """``replicated`` are the objects that reach the caller as handles, so that their state is no part of it."""
+    def __init__(self, seed: int, replicated: Callable[[], Iterable[Any]]) -> None:
+        """``replicated`` returns the objects that reach the caller as handles, so that their state does not count."""
         super().__init__(seed)
         self._replicated = replicated
         #: The versions of the packages whose pickles were read. With other versions, equal values may look different.
         self.versions: dict[str, str] = {}
-        self._has_table = False
+        #: By identity and depth: a part, which is kept so that its identity is not used again, and its hash.
+        self._hashes: dict[tuple[int, int], tuple[Any, bytes]] = {}
 
-    @override
-    def digest(self, value: Any, budget: int) -> bytes:
-        """Give a result with a table a larger budget, because its labels alone use up a small one."""
-        found = super().digest(value, budget)
-        return super().digest(value, _TABLE_BUDGET) if self._has_table else found
+    def hashed(self, value: Any, depth: int = 0) -> bytes:
+        """Return the hash of a value that is at this depth in the result."""
+        if type(value) in PLAIN_TYPES:
+            return _encoded(value)
+        if type(value) is Items:
+            return self.hashed([value.size, _or_nothing(value.cut, 0, value.size)], depth)
+        at = identity(value), depth
+        if at not in self._hashes:
+            kind = self._kind(type(value))
+            parts = _or_nothing(self._parts, value, kind, depth + 1) if depth < _RESULT_DEPTH else []
+            self._hashes[at] = value, b"%b%d" % (kind.token, zlib.crc32(_encoded(parts)))
+        return self._hashes[at][1]
+
+    def _parts(self, value: Any, kind: TypeInfo, depth: int) -> list[Any]:
+        """Return what an object consists of, and then its items, as plain values and hashes."""
+        cls = type(value)
+        if cls is list or cls is tuple:
+            return [self._in_order(value, depth)]
+        if cls is not dict and identity(value) in self._handles:
+            return []
+        own = [] if cls is dict else self._in_order(self.contents(value, kind), depth)
+        if kind.base not in COLLECTIONS:
+            return own
+        is_dict = issubclass(cls, dict)
+        if kind.base in ("list", "tuple", "collections.deque", "collections.OrderedDict"):
+            return [own, self._in_order(list(value.items() if is_dict else value), depth)]
+        if set(map(type, dict.keys(value) if is_dict else value)) not in ({str}, {int}):
+            return [own, sorted(self.hashed(each, depth) for each in (dict.items(value) if is_dict else value))]
+        if not is_dict:
+            return [own, sorted(value)]
+        keys, values = zip(*sorted(dict.items(value)), strict=True)
+        return [own, keys, self._in_order(values, depth)]
+
+    def _in_order(self, items: Sequence[Any], depth: int) -> Any:
+        """Return items as plain values and hashes. Plain values and rows of them cost no Python call each."""
+        types = set(map(type, items))
+        if types <= PLAIN_TYPES:
+            return items
+        if types <= {list, tuple} and PLAIN_TYPES.issuperset(map(type, chain.from_iterable(items))):
+            return items
+        is_by_name = types == {dict} and set(map(type, chain.from_iterable(items))) == {str}
+        if is_by_name and PLAIN_TYPES.issuperset(map(type, chain.from_iterable(map(dict.values, items)))):
+            return list(map(sorted, map(dict.items, items)))
+        step = 1 + (len(items) - 1) // _RESULT_ITEMS
+        return [len(items), *[self.hashed(each, depth) for each in items[self._seed % step :: step]]]
 
     @functools.cached_property
     def _handles(self) -> set[int]:
-        return set(map(identity, self._replicated))
+        return set(map(identity, self._replicated()))
+
+    @functools.cached_property
+    def _versions_of(self) -> Callable[[Any], dict[str, str]]:
+        return functools.cache(_versions_of)
 
     @override
     def _name(self, cls: type) -> str:
@@ -264,30 +318,26 @@ class ResultSampler(Sampler):
 
     @override
     def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
-        if identity(value) in self._handles:
-            return []
-        found, versions = super().contents(value, kind), _versions_of(type(value))
+        found, versions = super().contents(value, kind), self._versions_of(type(value))
         if self._readers.get(identity(type(value))) is None:
             self.versions.update(versions)
-        elif not versions.keys().isdisjoint(("pandas", "polars", "pyarrow")):
-            self._has_table = True
-            if "pandas" in versions:  # Its major versions store texts and times in other types.
-                self.versions["pandas major"] = versions["pandas"].partition(".")[0]
+        elif "pandas" in versions:  # Its major versions store texts and times in other types.
+            self.versions["pandas major"] = versions["pandas"].partition(".")[0]
         return found
 
     @override
     def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
-        if type(state) is dict and _versions_of(type(value)).keys() - {"python"}:
+        if type(state) is dict and self._versions_of(type(value)).keys() - {"python"}:
             kind = kind._replace(cached=kind.cached.union(filter(_PRIVATE.match, map(str, state))))
         return super()._attributes(value, state, kind)
 
-    @override
-    def _add_entries(self, base: str, value: Any, budget: int) -> int:
-        if not issubclass(type(value), dict) or base == "collections.OrderedDict":
-            return super()._add_entries(base, value, budget)
-        if set(map(type, dict.keys(value))) in ({str}, {int}):
-            return super()._add_entries("dict", dict(sorted(dict.items(value))), budget)
-        return self._add_set(dict.__len__(value), dict.items(value), budget)
+
+def _encoded(plain: Any) -> bytes:
+    """Return the bytes for a plain value, or for nested lists of them."""
+    try:
+        return encode_plain(plain)
+    except (OverflowError, UnicodeEncodeError):  # MessagePack cannot express these.
+        return marshal.dumps(plain, 2)  # Later versions of this format show which parts are shared.
 
 
 def _versions_of(cls: type) -> dict[str, str]:

@@ -231,9 +231,7 @@ class Walk:
             self.tokens.append(_MARK + b"^" + encode_plain(depth - self._open[at]))
             return 1
         cls, left = type(value), budget - 1
-        kind = self._kinds.get(identity(cls))
-        if kind is None:
-            kind = self._kinds[identity(cls)] = _kind_of(cls, self._name(cls))
+        kind = self._kind(cls)
         self.tokens.append(kind.token)
         if depth == MAX_DEPTH:
             return 1
@@ -250,6 +248,9 @@ class Walk:
                 left -= self._add_entries(kind.base, value, left)
         del self._open[at]
         return budget - left
+
+    def _kind(self, cls: type) -> TypeInfo:
+        return self._kinds.get(identity(cls)) or self._kinds.setdefault(identity(cls), _kind_of(cls, self._name(cls)))
 
     def _name(self, cls: type) -> str:
         """Return the name that stands for the type of a value."""
