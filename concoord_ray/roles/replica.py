@@ -545,7 +545,7 @@ class ReplicaRole(MessageHandler):
         service.replica.truncation.durable_slot = self._snapshot_store.durable_slot(service.replica)
         if self._is_taking_snapshot:
             return
-        if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial:
+        if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial or supervisor.wants_snapshot:
             self._is_taking_snapshot, self._is_trial = True, not is_needed
             supervisor.take_snapshot(self._snapshot_taken)
 

@@ -7,8 +7,10 @@ snapshot. So the rollback itself needs no snapshot, no disk and no other replica
 (``roles.memory_monitor``) is killed, and then treated like code that has crashed.
 
 Snapshots are taken by another fork, as in Redis: calls go on meanwhile, and a ``__getstate__`` cannot harm the state.
-But a fork has none of a library's threads, and polars waits for them for ever. Once a fork has got stuck like that, the
-executor takes the snapshots itself. A standby would be stuck too, so a rollback then starts from the last snapshot.
+
+A fork has none of a library's threads, and polars waits for them for ever. So a fork that lacks threads never becomes
+the standby. The last one from before the threads stays until the next snapshot, and from then on a rollback starts from
+the last snapshot. Once a fork has got stuck in a snapshot, the executor takes the snapshots itself.
 """
 
 from __future__ import annotations
@@ -62,6 +64,8 @@ logger = logging.getLogger(__name__)
 #: The standby is replaced at this age, which bounds the time of a replay, or when the log since its fork has this size.
 _STANDBY_AGE_S = 1.0
 _STANDBY_LOG_BYTES = 32 << 20
+#: If no fork can replace it, a snapshot does once the log has that size and the last snapshot's. A slot adds this much.
+_SLOT_BYTES = 8 << 10
 #: A fork that lacks threads is stuck if it sleeps, and has made no progress in pickling for this long.
 _STUCK_S = 0.3
 #: The limits of one job, which is one ``Execute`` request to the executor.
@@ -227,6 +231,8 @@ class Supervisor:
         self.executing = ""
         #: The slot that the executor has not got past for an election timeout, else None.
         self.stuck_slot: int | None = None
+        #: Whether a rollback would have so much to replay that it is time for a snapshot.
+        self.wants_snapshot = False
         self.slow_log = SlowLog(boot.config.slow_method_s)
         #: The share of the time for which the executor may work (``serving.catching_up``), and its work beyond that.
         self.pace, self._excess_s = 1.0, 0.0
@@ -254,9 +260,12 @@ class Supervisor:
         #: When to warn that the executor has ended; None if it has not.
         self._warn_at_s: float | None = None
         self._keeps_garbage = False
-        #: Whether a fork has got stuck for lack of threads. If so, ``_base`` is the snapshot of ``_standby_slot``.
-        self._needs_threads = False
+        #: Whether the last fork has lacked a library's threads, and whether any has got stuck for lack of them.
+        self._lacks_threads = self._needs_threads = False
+        #: The snapshot of ``_standby_slot``, for as long as it has to stand in for a standby.
         self._base: ChunkedBytes | None = None
+        #: Whether the snapshot that is being taken is to become the base. It must not if its slots are rolled back.
+        self._wants_base = False
         self._spawn()
 
     def _spawn(self) -> None:
@@ -266,10 +275,6 @@ class Supervisor:
         self.is_starting = True
         self._standby: ExecutorProcess | None = None
         self._needs_standby = True
-        #: Whether the standby lacks threads that a library has started, since a fork copies none. If such a standby
-        #: takes over, ``_reloading`` moves its state to a new interpreter by a snapshot.
-        self._lacks_threads = False
-        self._reloading: _Snapshots | None = None
         #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
         #: The executor's current work: a job, a fork (the new process), or a snapshot to restore or to take.
@@ -280,7 +285,7 @@ class Supervisor:
     @property
     def is_idle(self) -> bool:
         """Whether no process runs anything that ``tick`` has to watch."""
-        return self._pending is None and self._snapshots.taken is None and self._reloading is None
+        return self._pending is None and self._snapshots.taken is None
 
     def pickling_warnings(self) -> tuple[str, ...]:
         """Return what libraries have warned of while the last snapshot was pickled."""
@@ -305,7 +310,7 @@ class Supervisor:
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
         self._log, self._fault_records, self.fault = [], [], None
-        self._restoring, self._skip, self._base = snapshot, [], snapshot if self._needs_threads else None
+        self._restoring, self._skip, self._base = snapshot, [], snapshot
         if is_used:
             self.close()
             self._spawn()
@@ -313,7 +318,7 @@ class Supervisor:
 
     def take_snapshot(self, taken: Taken) -> None:
         """Take a snapshot that covers at least the slots passed to ``done`` so far, and call ``taken`` with it."""
-        self._snapshots.taken = taken
+        self._snapshots.taken, self.wants_snapshot = taken, False
         self._advance()
 
     def drop_reads(self) -> None:
@@ -333,13 +338,13 @@ class Supervisor:
             watchdog.reset()
         elif watchdog.must_stop(self._executor, passed_s, limits_memory=self._restoring is None):
             self._receive(self._executor, None)
-        for snapshots in (self._snapshots, self._reloading):
-            if snapshots and snapshots.process and snapshots.watchdog.must_stop(snapshots.process, passed_s):
-                self._receive(snapshots.process, None)
-        if self._lacks_threads and self._snapshots.is_stuck:
+        snapshots = self._snapshots
+        if snapshots.process and snapshots.watchdog.must_stop(snapshots.process, passed_s):
+            self._receive(snapshots.process, None)
+        if self._lacks_threads and snapshots.is_stuck:
             logger.info("a library needs its threads to pickle, so from now on calls wait while a snapshot is taken")
             self._needs_threads = True
-            self._snapshots.abandon()
+            snapshots.abandon()
             self._advance()
         at = watchdog.position
         self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
@@ -382,8 +387,6 @@ class Supervisor:
         if self._standby is not None:
             self._standby.kill()
         self._snapshots.abandon()
-        if self._reloading is not None:
-            self._reloading.abandon()
         self._first.kill_all()
 
     # Requests and responses.
@@ -395,13 +398,10 @@ class Supervisor:
         if self._restoring is not None:
             self._pending = self._restoring
             self._executor.stream(_restoration(self._restoring, self._skip))
-        elif self._reloading is not None and not self._needs_standby:
-            if self._reloading.process is None:
-                self._fork()
         elif self._needs_standby or (self._may_save() and not self._needs_threads):
             self._fork()
         elif self._may_save():
-            self._pending = self._snapshots
+            self._pending, self._wants_base = self._snapshots, True
             self._snapshots.begin(self._executor, is_fork=False)
         elif self._excess_s < _EXCESS_S and (job := self._next_job()) is not None:
             self._pending = job
@@ -419,7 +419,7 @@ class Supervisor:
         text = f"The executor cannot fork: {reason}."
         logger.warning(text)
         self._needs_standby, self._ahead_s = False, 0.0
-        (self._reloading or self._snapshots).end(SnapshotFailed(text))
+        self._snapshots.end(SnapshotFailed(text))
 
     def _may_save(self) -> bool:
         snapshots = self._snapshots
@@ -449,10 +449,12 @@ class Supervisor:
             self._executed(response)
         elif process is self._snapshots.process:
             snapshot = self._snapshots.receive(process, response)
+            if snapshot and self._wants_base and not snapshot.faults and snapshot.slot >= self._standby_slot:
+                self._rely_on(snapshot.slot, None, snapshot.data)
             if process is self._executor and type(response) is not Piece:
-                self._saved_itself(snapshot)
-        elif self._reloading is not None and process is self._reloading.process:
-            self._reloading.receive(process, response)
+                self._pending = None
+                if snapshot is None:
+                    self._roll_back()
         elif process is self._standby:
             self._standby, self._needs_standby = None, True
         elif type(response) is Forked:
@@ -489,32 +491,28 @@ class Supervisor:
             copy.kill()
             self._fork_failed("its node is short of memory or of processes")
             return
-        copy.pid = response.pid
+        copy.pid, self._lacks_threads = response.pid, response.has_threads
         if not self._needs_standby:
-            self._lacks_threads |= response.has_threads  # A read may have started them, which renews no standby.
-            (self._reloading or self._snapshots).begin(copy)
+            self._wants_base = self._lacks_threads
+            self._snapshots.begin(copy)
             return
+        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
+        if self._lacks_threads:
+            copy.kill()
+            log_bytes = sum(map(len, self._log)) + _SLOT_BYTES * len(self._log)
+            self.wants_snapshot = log_bytes >= max(_STANDBY_LOG_BYTES, len(self._base or b""))
+        else:
+            self._rely_on(self._next_slot, copy, None)
+
+    def _rely_on(self, slot: int, standby: ExecutorProcess | None, base: ChunkedBytes | None) -> None:
+        """Let rollbacks start from a standby or a snapshot that has the state at ``slot``, and drop the log below."""
         if self._standby is not None:
             self._standby.kill()
-        if self._base is None:
-            self._drop_executed()
-        self._standby, self._lacks_threads = copy, response.has_threads
-        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
-
-    def _saved_itself(self, snapshot: Snapshot | None) -> None:
-        """Go on after the executor has taken a snapshot, or has failed to."""
-        self._pending = None
-        if snapshot is None:
-            self._roll_back()
-        elif not snapshot.faults:
-            self._base = snapshot.data
-            self._drop_executed()
-
-    def _drop_executed(self) -> None:
-        del self._log[: self._next_slot - self._standby_slot]
-        self._fault_records = [each for each in self._fault_records if each.slot >= self._next_slot]
-        self._replied = {slot: each for slot, each in self._replied.items() if slot >= self._next_slot}
-        self._standby_slot = self._next_slot
+        del self._log[: slot - self._standby_slot]
+        self._fault_records = [each for each in self._fault_records if each.slot >= slot]
+        self._replied = {later: each for later, each in self._replied.items() if later >= slot}
+        self.wants_snapshot = False
+        self._standby_slot, self._standby, self._base, self._skip = slot, standby, base, []
 
     # Faults.
 
@@ -524,7 +522,7 @@ class Supervisor:
         If even the standby is past that call, the fault is put at the standby's slot, the earliest that can be undone.
         """
         faults = []
-        for fault in applied.raised if self._standby is not None else ():
+        for fault in applied.raised if self._standby or self._base else ():
             later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
             if has_raised(fault, later) is False:
                 faults.append(fault)
@@ -575,40 +573,24 @@ class Supervisor:
             self.fault = None
         started_below = self._next_slot + (len(self._pending.values) if type(self._pending) is Execute else 0)
         if record.slot < started_below:
-            if self._standby is None:
+            if self._standby is None and self._base is None:
                 return
             self._snapshots.abandon()
             self._roll_back()
         self._reported_slot = min(self._reported_slot, record.slot)
 
     def _roll_back(self) -> None:
-        """Replace the executor by its standby. If there is none, start a new process, unless that would lose state."""
-        if self._base is not None and self._restoring is None:
-            self._restoring, self._skip = self._base, []
-        if self._standby is not None and self._base is None:
+        """Replace the executor by its standby. If there is none, start a new process from the base, or from slot 0."""
+        if self._standby is not None:
             self._kill_executor()
             self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
-            if self._lacks_threads and self._reloading is None:
-                self._reloading = _Snapshots(self._boot.config.method_timeout_s)
-                self._reloading.taken = self._reload
-        elif self._restoring is not None or self._standby_slot == 0:
+        elif self._base is not None or self._standby_slot == 0:
+            self._restoring = self._base
             self.close()
             self._spawn()
         else:
             raise RuntimeError("the executor process and its standby have both died")
-        self._next_slot = self._standby_slot
-
-    def _reload(self, taken: Snapshot | SnapshotFailed) -> None:
-        """Restore the snapshot in a new executor process, because the former standby lacks a library's threads.
-
-        If the snapshot has failed, or has a gap, the former standby stays the executor.
-        """
-        self._reloading = None
-        if isinstance(taken, Snapshot) and not taken.faults and not header(taken.data).gaps:
-            logger.warning("the state is loaded anew after a rollback, since a library has started threads")
-            self.close()
-            self._spawn()
-            self._restoring, self._skip = taken.data, []
+        self._next_slot, self._wants_base = self._standby_slot, False
 
     def _kill_executor(self) -> None:
         self._executor.kill()

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, Union
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import COPIES, NEVER, Learner
+from concoord_ray.paxos.log import COPIES, NEVER, Learner, is_long
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -33,6 +33,9 @@ _OUT_OF_STEP_ELECTIONS = 3
 #: The pause after a repair of a follower's state doubles from the first of these to the second. An object may differ
 #: after every call, as one that stores an ``id()`` does, and each repair costs a snapshot of all objects.
 _REPAIR_PAUSE_S, _LONGEST_REPAIR_PAUSE_S = 1.0, 600.0
+#: Each repair of wrong replies within this time doubles the wait for the next, but only so often: the follower executes
+#: nothing meanwhile, and must not count as stalled.
+_RECENT_REPAIR_S, _MOST_DOUBLINGS = 60.0, 3
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
 #: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
@@ -410,6 +413,8 @@ class StateKeeping:
         #: The slot at which this follower's state has differed from the leader's (else 0), and when to repair it.
         self._differs_at = 0
         self._repair_at_s, self._repair_pause_s = 0.0, _REPAIR_PAUSE_S
+        #: When this follower has last taken another's state because it had replied otherwise.
+        self._repaired_at_s: deque[float] = deque(maxlen=_MOST_DOUBLINGS)
 
     @property
     def is_wrong(self) -> bool:
@@ -536,6 +541,7 @@ class StateKeeping:
                 self._repair_pause_s = min(2 * self._repair_pause_s, _LONGEST_REPAIR_PAUSE_S)
             if (fault := self.fault_records.fault) is not None and fault.kind is FaultKind.REPLY:
                 self._tell_of(of_replies(fault))
+                self._repaired_at_s.append(now_s)
             self._differs_at = self._in_step_from = 0
             self.fault_records.stopped_at(None, now_s)
             replica.election.is_barred = False
@@ -556,9 +562,7 @@ class StateKeeping:
             replica.abdicate(now_s)
         if self._in_step_from:
             self._lead_if_alone(now_s)
-        # After a fault, wait before pulling a snapshot: a fault record normally arrives within an election timeout.
-        has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
-        is_stopped = has_waited and self._stopped_slot() is not None
+        is_stopped = self._stopped_slot() is not None and self._has_waited(now_s)
         leader, sources = replica.election.leader, replica.peers
         if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
             if not self._needs_repair(now_s):
@@ -567,6 +571,13 @@ class StateKeeping:
             sources = tuple(peer for peer in sources if peer == leader)
         sources = tuple(sorted(sources, key=lambda peer: (peer == leader, peer.index)))
         self._send_all(self._sink.tick(self._above(), sources, now_s))
+
+    def _has_waited(self, now_s: float) -> bool:
+        """Return whether to pull a snapshot after a fault. Its record normally arrives in an election timeout."""
+        since_s = self.fault_records.fault_at_s
+        repairs = sum(since_s - each < _RECENT_REPAIR_S for each in self._repaired_at_s)
+        is_urgent = is_long(self._replica.learner.log_bytes, self._config)  # This replica holds up its truncation.
+        return now_s - since_s >= self._config.election_timeout_s * (1 if is_urgent else 2**repairs)
 
     def _needs_repair(self, now_s: float) -> bool:
         """Return whether this follower is to take the leader's state now."""

@@ -154,5 +154,5 @@ def test_the_thread_that_pyarrow_starts_is_no_reason_to_load_the_state_anew() ->
         for name, is_missed in (("jemalloc_bg_thd", False), ("a pool", True)):
             here.client.call(calling(threaded, "start", name))
             slot = max(here.applied_slots())
-            until(lambda: supervisor._standby_slot >= slot and not supervisor._needs_standby)  # noqa: B023
+            until(lambda: supervisor._next_slot >= slot and not supervisor._ahead_bytes)  # noqa: B023
             assert supervisor._lacks_threads is is_missed

@@ -676,18 +676,6 @@ def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object
         assert call(here, counter, "increment") == 6
 
 
-@SLOW
-@pytest.mark.usefixtures("library")
-def test_the_threads_of_a_library_work_after_a_rollback() -> None:
-    with members(**QUICK) as here:
-        pooled, bad = here.create(Buggy).object_id, here.create(Buggy).object_id
-        assert call(here, pooled, "use_library", "pooled") == 1
-        until(lambda: here.roles[Role.REPLICA, 0]._supervisor._lacks_threads)
-        with pytest.raises(Quarantined):
-            call(here, bad, "add", "crash")
-        assert call(here, pooled, "use_library", "pooled") == 2
-
-
 class Keeper:
     def __init__(self) -> None:
         self.library, self.total = importlib.import_module("renamed_library"), 0
@@ -700,10 +688,12 @@ class Keeper:
 
 @SLOW
 @pytest.mark.usefixtures("library")
-def test_a_snapshot_that_needs_a_librarys_threads_is_taken_without_a_fork() -> None:
+def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollbacks() -> None:
     with members(**QUICK) as here:
         keeper, bad = here.create(Keeper).object_id, here.create(Buggy).object_id
         supervisor = here.roles[Role.REPLICA, 0]._supervisor
+        until(lambda: supervisor._lacks_threads)
+        os.kill(supervisor._executor.pid, signal.SIGKILL)  # No snapshot has shown yet that it needs the threads.
         for total in (1, 3):
             assert call(here, keeper, "add") == total
             here.state()
@@ -714,6 +704,20 @@ def test_a_snapshot_that_needs_a_librarys_threads_is_taken_without_a_fork() -> N
             call(here, bad, "add", "crash")
         assert call(here, keeper, "add") == 5
         assert quarantined(here) == [{bad}]
+
+
+@SLOW
+@pytest.mark.usefixtures("library")
+def test_a_leader_whose_forks_lack_threads_does_not_keep_the_log_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.roles.supervisor._STANDBY_LOG_BYTES", 1)
+    with members(replicas=3, **QUICK) as here:
+        pooled, bad = here.create(Buggy).object_id, here.create(Buggy).object_id
+        assert call(here, pooled, "use_library", "pooled") == 1
+        slot, supervisor = max(here.applied_slots()), here.roles[Role.REPLICA, leader_of(here)]._supervisor
+        until(lambda: supervisor._standby_slot >= slot)
+        with pytest.raises(Quarantined):
+            call(here, bad, "add", "crash")
+        assert call(here, pooled, "use_library", "pooled") == 2
 
 
 @SLOW

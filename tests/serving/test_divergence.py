@@ -17,11 +17,19 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Counter, Queue
+from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Batch, FaultRecord, Outcome, decode_batch
+from concoord_ray.protocol.commands import (
+    RULES_0_2,
+    RULES_VERSION,
+    Batch,
+    FaultKind,
+    FaultRecord,
+    Outcome,
+    decode_batch,
+)
 from concoord_ray.protocol.executor_results import Applied, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.runtime.methods import readonly
@@ -81,6 +89,14 @@ class Model:
         vars(self).update(attributes)
 
 
+def clique(last: int) -> list[Any]:
+    """Return nodes that all refer to each other."""
+    nodes = [Model(n=n) for n in (*range(20), last)]
+    for node in nodes:
+        vars(node)["others"] = nodes.copy()
+    return nodes
+
+
 @pytest.mark.parametrize(
     ("answered", "replayed"),
     [
@@ -91,6 +107,12 @@ class Model:
         ([1, 2], [2, 1]),
         ([0] * 999 + [1], [0] * 1000),
         ([2**70], [2**71]),
+        *(
+            [{"a": [wrap(index == 617 and n) for index in range(1000)]} for n in (1, 2)]
+            for wrap in (str, lambda n: (n,), lambda n: {"n": n}, lambda n: {"n": {n}}, lambda n: Model(n=n))
+        ),
+        [np.arange(10**5) == n for n in (50_000, 50_001)],
+        [clique(last) for last in (1, 2)],
         ({"a": 1, "b": 2}, {"a": 2, "b": 1}),
         ({(1,): 1, None: 2}, {(1,): 2, None: 1}),
         (SimpleNamespace(_a=1), SimpleNamespace(_a=2)),
@@ -121,9 +143,10 @@ def test_the_answer_to_a_call_that_has_waited_is_checked_too() -> None:
         ({(1,): 1, None: 2}, {None: 2, (1,): 1}),
         (np.eye(2), np.asfortranarray(np.eye(2))),
         (ValueError(f"bad {id(1)}"), ValueError("worded otherwise")),
+        (set(clique(1)), set(clique(1))),
         (NotImplemented, NotImplemented),  # The object itself, whose state differs.
     ],
-    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "exception", "handle"],
+    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "exception", "cycles", "handle"],
 )
 def test_an_equal_answer_is_no_fault(answered: Any, replayed: Any) -> None:
     assert faults(answered, replayed) == []
@@ -140,14 +163,23 @@ def test_of_a_librarys_object_only_public_attributes_count_and_only_in_one_versi
     assert faults(1, 2, between=lambda: setattr(package, "__version__", "3"))
 
 
-def test_no_digests_are_kept_of_shipped_objects_or_of_an_earlier_releases_log() -> None:
-    for cls, method, rules_version in ((Queue, "qsize", RULES_VERSION), (Oracle, "ask", RULES_0_2)):
-        log = Log()
-        client = log.open()
-        entry, machine = client.entry(calling(client.create(cls), method)), log.machines[0]
-        machine.state.rules_version = rules_version
-        machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
-        assert machine.state.unchecked == {}
+@pytest.mark.parametrize(
+    ("cls", "call", "rules_version", "is_digested"),
+    [
+        (Queue, ("qsize",), RULES_VERSION, False),
+        (Map, ("alter_and_get", "key", lambda _: 1), RULES_VERSION, True),
+        (Oracle, ("ask",), RULES_0_2, False),
+    ],
+)
+def test_digests_are_kept_only_of_a_users_code_and_not_of_an_earlier_releases_log(
+    cls: type, call: Any, rules_version: int, is_digested: bool
+) -> None:
+    log = Log()
+    client = log.open()
+    entry, machine = client.entry(calling(client.create(cls), *call)), log.machines[0]
+    machine.state.rules_version = rules_version
+    machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
+    assert bool(machine.state.unchecked) is is_digested
 
 
 # Objects that are compared in turn.
@@ -305,6 +337,24 @@ def test_an_object_that_differs_after_every_call_gets_one_note_and_ever_fewer_re
             cluster.run(1.2)
     assert len(notes(cluster)) == 1
     assert 2 * 3 <= restore.call_count <= 2 * 5
+
+
+def test_a_follower_that_keeps_answering_differently_waits_longer_for_each_repair() -> None:
+    one, waits_s, now_s = follower(0), [], 0.0
+    state, machine = StateKeeping(one, CONFIG), StateMachine("here")
+    for pause_s in (0, 0, 0, 0, 0, 100):
+        now_s += pause_s
+        state.fault_records.stopped_at(
+            FaultRecord((1,), "Careless.add", "differs", 0, 0, FaultKind.REPLY), since_s := now_s
+        )
+        for now_s in (since_s + tick / 2 for tick in range(100)):
+            state.tick(now_s)
+            if any(isinstance(message, SnapshotPull) for _, message in sent(one.outputs)):
+                break
+        waits_s.append(now_s - since_s)
+        machine.apply_batch(machine.next_slot, Batch(0, 0, ()))
+        state.go_on_from(machine.snapshot(), now_s)
+    assert [each / CONFIG.election_timeout_s for each in waits_s] == [1, 2, 4, 8, 8, 1]
 
 
 def test_a_timer_that_differs_is_named() -> None:
