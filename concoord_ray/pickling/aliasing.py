@@ -158,6 +158,8 @@ class Memories:
             return self._reduce_storage
         if "pandas._libs.internals.Block" in names or "pandas.Index" in names:
             return _reduce_lazy
+        if "numpy.vectorize" in names:
+            return _reduce_vectorized
         if "numpy.void" in names:
             return self._reduce_record
         if "numpy.ndarray" not in names or "numpy.ma.core.MaskedConstant" in names:  # ``masked`` must stay itself.
@@ -240,6 +242,12 @@ class Memories:
 
 def _is_numpys(kind: type) -> bool:
     return kind.__module__.partition(".")[0] == "numpy"
+
+
+def _reduce_vectorized(function: Any) -> Any:
+    """Reduce a ``numpy.vectorize`` without the ufuncs that its calls have cached, which cannot be pickled."""
+    make, args, state, *_ = function.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return make, args, {**state, "_ufunc": {}}
 
 
 def _reduce_tensor(tensor: Any) -> Any:

@@ -170,6 +170,8 @@ class CommandCache:
 
     def cache_info(self) -> Any:
         """Return the size of the cache. Hits and misses are not counted, since most reads run on one replica only."""
+        text = "cache_info() counts no hits or misses of earlier calls on a replica. Count them in an attribute."
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
         info, call = self._of_command().cache_info(), executing()
         return info._replace(currsize=info.currsize + len(self.entries) + len(self._of_object(call) if call else ()))
 

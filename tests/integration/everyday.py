@@ -187,11 +187,12 @@ class Window(Everyday):
 
         self.table, self.generator = np.zeros((3, 4)), np.random.default_rng(1)
         self.row, self.masked = self.table[1], np.ma.masked_less(np.arange(4.0), 1)
+        self.rounded = np.vectorize(round, otypes=[int])
 
     def step(self, n):
         self.row += self.generator.spawn(1)[0].normal(size=4)
         self.masked[n % 4] = n
-        return self.table.tolist(), self.masked.tolist()
+        return self.table.tolist(), self.masked.tolist(), self.rounded(self.row).tolist()
 
 
 class Sales(Everyday):
