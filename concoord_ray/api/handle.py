@@ -35,7 +35,7 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, PARKS, TAKES, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.context_managers import MakeCall, ObjectManager, checked_timeout
-from concoord_ray.client.current_grant import before_acquire, current_block
+from concoord_ray.client.current_grant import before_acquire, current_block, running_blocks
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import KeyIterator
 from concoord_ray.client.sharded_families import in_each
@@ -204,14 +204,10 @@ class Method(Generic[P, R]):
 
         The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
-        return self._aio(args, kwargs, self._begin(), calling_line() if self._flags & PARKS else None)
-
-    def _begin(self) -> str:
-        """Return the name of a new call's caller. What that caller starts after an acquire belongs to its grant."""
         owner = self._owner or current_owner()
-        if self._flags & TAKES:
+        if self._flags & TAKES:  # Here, and not in the task that awaits the call.
             before_acquire(self._handle.concoord_connection().client, self._handle.concoord_info(), owner)
-        return owner
+        return self._aio(args, kwargs, owner, calling_line() if self._flags & PARKS else None)
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
         if args or kwargs:
@@ -301,7 +297,13 @@ class Method(Generic[P, R]):
 
         ``owner`` names the caller; by default that is the current thread or task.
         """
-        owner = owner or self._begin()
+        block = None
+        if not owner:
+            owner = self._owner or current_owner()
+            if self._flags & TAKES:
+                block = before_acquire(client, self._handle.concoord_info(), owner)
+        if block is None and running_blocks():
+            block = current_block(client, self._handle.concoord_info(), owner, is_acquire=self._flags & TAKES != 0)
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
         used = [] if used is None else used
@@ -311,7 +313,6 @@ class Method(Generic[P, R]):
         if used:
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
-        block = current_block(client, self._handle.concoord_info(), owner, is_acquire=self._flags & TAKES != 0)
         return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block)
 
 

@@ -33,6 +33,8 @@ _MOST_ENDED = 64
 _numbers = itertools.count(1)
 #: The blocks of the running code, the innermost last.
 _blocks: ContextVar[tuple[BlockContext, ...]] = ContextVar("concoord_blocks", default=())
+#: Returns them. Most calls are in none, and need no search.
+running_blocks = _blocks.get
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _blocks.set(()))
 
@@ -48,33 +50,43 @@ class BlockContext:
     def enter(self, *, instead_of: BlockContext | None = None) -> None:
         """Let the running code, and what it starts from now on, belong to this block."""
         _pass_on_to_threads()
-        outer = [each for each in _blocks.get() if each is not instead_of]
-        lasting = [each for each in outer[:-_MOST_ENDED] if each.id.is_open and not each.is_implicit]
-        _blocks.set((*lasting, *outer[-_MOST_ENDED:], self))
+        outer = _blocks.get() if instead_of is None else _without(instead_of)
+        if len(outer) > _MOST_ENDED:
+            lasting = [each for each in outer[:-_MOST_ENDED] if each.id.is_open and not each.is_implicit]
+            outer = (*lasting, *outer[-_MOST_ENDED:])
+        _blocks.set((*outer, self))
 
     def leave(self) -> None:
         """End the block. What was started in it now belongs to a grant that is over. Safe to repeat, on any thread."""
         self.id = replace(self.id, is_open=False)
-        _blocks.set(tuple(each for each in _blocks.get() if each is not self))
+        _blocks.set(_without(self))
 
     def is_left_by(self, caller: str) -> bool:
         """Return whether this is the holder, past a block that was ended from elsewhere or by its Ray task's end."""
-        is_holder = caller.partition(IN_TASK)[0] == self.id.holder.partition(IN_TASK)[0]
-        return is_holder and not (self.id.is_open and caller == self.id.holder)
+        if caller == self.id.holder:
+            return not self.id.is_open
+        return caller.partition(IN_TASK)[0] == self.id.holder.partition(IN_TASK)[0]
 
 
-def before_acquire(client: object, info: ObjectInfo, caller: str) -> None:
-    """Begin an implicit block, unless the caller is in a ``with`` block of its own over this object."""
+def _without(block: BlockContext) -> tuple[BlockContext, ...]:
+    blocks = _blocks.get()
+    return blocks[:-1] if blocks[-1:] == (block,) else tuple(each for each in blocks if each is not block)
+
+
+def before_acquire(client: object, info: ObjectInfo, caller: str) -> BlockId:
+    """Return the caller's own ``with`` block over this object, or else begin an implicit block and return that."""
     outer = _innermost(client, info, caller)
-    if outer is None or outer.is_implicit or outer.id.holder != caller:
-        block = BlockContext(client, (info,), caller)
-        block.is_implicit = True
-        block.enter(instead_of=outer if outer and outer.is_implicit else None)
+    if outer is not None and not outer.is_implicit and outer.id.holder == caller:
+        return outer.id
+    block = BlockContext(client, (info,), caller)
+    block.is_implicit = True
+    block.enter(instead_of=outer if outer and outer.is_implicit else None)
+    return block.id
 
 
 def current_block(client: object, info: ObjectInfo, caller: str, *, is_acquire: bool) -> BlockId | None:
     """Return the block that a call of an object belongs to, or None if there is none."""
-    block = _innermost(client, info, caller) if _blocks.get() else None
+    block = _innermost(client, info, caller)
     return None if block is None or (block.is_implicit and block.id.holder == caller and not is_acquire) else block.id
 
 

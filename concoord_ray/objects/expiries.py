@@ -188,26 +188,31 @@ def meant(
 
     Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone.
     """
-    caller, block = current().owner, current().owner.block
+    call = current()
+    caller, block = call.owner, call.owner.block
 
     def of(owner: Owner | None, scope: Scope | None = caller.scope) -> list[UnreleasedGrant]:
-        grants = (*live(owner), *(() if expiries is None else expiries.of_scope(scope)))
-        found = (each for each in grants if owner in (None, each.owner) and scope in (None, each.owner.scope))
-        return sorted(found, key=lambda each: (each.owner != caller, -each.number))
+        grants = [*live(owner), *(() if expiries is None else expiries.of_scope(scope))]
+        if owner is not None:
+            grants = [each for each in grants if each.owner == owner]
+        elif scope is not None:
+            grants = [each for each in grants if each.owner.scope == scope]
+        return sorted(grants, key=lambda each: (each.owner != caller, -each.number)) if len(grants) > 1 else grants
 
-    if current().effects.rules_version <= RULES_0_2:  # It had no names or blocks, and guessed.
+    if call.effects.rules_version <= RULES_0_2:  # It had no names or blocks, and guessed.
         if name is not None:
             raise TypeError("got an unexpected keyword argument 'name'")
         return of(None) if is_release else of(caller) or of(None)
     if name is not None:
         grants = _only([each for each in of(None, None) if each.owner.label == name], f"with the name {name!r}")
     elif block is not None:
-        holder, own = Owner(caller.session, block.holder), of(caller)
-        # A re-entrant lock has one grant, from the outermost block.
-        held = [each for each in of(holder, holder.scope) if block.is_open and _block_of(each) <= block.number]
-        innermost = max(map(_block_of, held), default=0)
-        grants = [each for each in own if _block_of(each) == block.number]
-        grants = grants or [each for each in held if _block_of(each) == innermost] or own
+        own = of(caller)
+        if not (grants := [each for each in own if _block_of(each) == block.number]):
+            holder = Owner(caller.session, block.holder)
+            # A re-entrant lock has one grant, from the outermost block.
+            held = [each for each in of(holder, holder.scope) if block.is_open and _block_of(each) <= block.number]
+            innermost = max(map(_block_of, held), default=0)
+            grants = [each for each in held if _block_of(each) == innermost] or own
     elif not (grants := of(caller)) and not is_release and of(None):
         raise _unknown("the grants of this process are those of other tasks or threads")
     if grants or not is_release:

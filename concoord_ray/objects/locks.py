@@ -495,6 +495,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     def _refuse_if_late(self, token: int | None = None, name: str | None = None) -> None:
         """Raise GrantLost if a release is for a grant that is over."""
+        if self._expiries is None and name is None:  # The usual releases need no search.
+            is_current = self._holder is not None and token == self._token
+            if is_current or (token is None and current().owner.block is None):
+                return
         grants = self._meant(token, name, is_release=True)
         if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
             raise too_late("release", grants[0].why)

@@ -343,10 +343,8 @@ def test_a_follower_that_keeps_answering_differently_waits_longer_for_each_repai
     one, waits_s, now_s = follower(0), [], 0.0
     state, machine = StateKeeping(one, CONFIG), StateMachine("here")
     for pause_s in (0, 0, 0, 0, 0, 100):
-        now_s += pause_s
-        state.fault_records.stopped_at(
-            FaultRecord((1,), "Careless.add", "differs", 0, 0, FaultKind.REPLY), since_s := now_s
-        )
+        since_s = now_s + pause_s
+        state.fault_records.stopped_at(FaultRecord((1,), "Careless.add", "differs", 0, 0, FaultKind.REPLY), since_s)
         for now_s in (since_s + tick / 2 for tick in range(100)):
             state.tick(now_s)
             if any(isinstance(message, SnapshotPull) for _, message in sent(one.outputs)):
