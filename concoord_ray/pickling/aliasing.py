@@ -34,7 +34,7 @@ import warnings
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from types import CellType, MappingProxyType
+from types import CellType, FunctionType, MappingProxyType
 from typing import Any, NoReturn
 
 from concoord_ray.protocol.tags import stored
@@ -123,6 +123,29 @@ def _fill_whole(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
         object.__setattr__(made, name, value)
 
 
+# Classes that pickle would change.
+
+
+def _has_own_new(kind: Any) -> bool:
+    """Return whether unpickling calls a ``__new__`` in Python without arguments, which may choose another class.
+
+    That of SciPy does: ``Normal(mu=1)`` would come back as a ``StandardNormal``.
+    """
+    is_ordinary = (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
+    has_arguments = hasattr(kind, "__getnewargs__") or hasattr(kind, "__getnewargs_ex__")
+    return type(kind.__new__) is FunctionType and is_ordinary and not (has_arguments or issubclass(kind, type))
+
+
+def _reduce_exactly(value: Any) -> Any:
+    return _new_exactly, *value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)[1:]
+
+
+@stored("new_exactly")
+def _new_exactly(cls: Any) -> Any:
+    made = cls.__new__(cls)  # It may return a singleton, which has to stay one.
+    return made if type(made) is cls else object.__new__(cls)
+
+
 # Arrays, tensors and tables.
 
 
@@ -152,6 +175,8 @@ class Memories:
         pickled_by = type_name(next(base for base in kind.__mro__ if _PICKLING & vars(base).keys()))
         if pickled_by in _FORGETFUL and kind.__dictoffset__:
             return partial(_reduce_whole, _FORGETFUL[pickled_by])
+        if _has_own_new(kind):
+            return _reduce_exactly
         if "torch.storage.TypedStorage" in names:
             return _reduce_typed_storage
         if "torch.storage.UntypedStorage" in names:

@@ -231,7 +231,7 @@ class Supervisor:
         self.executing = ""
         #: The slot that the executor has not got past for an election timeout, else None.
         self.stuck_slot: int | None = None
-        #: Whether a rollback would have so much to replay that it is time for a snapshot.
+        #: Whether a rollback needs a snapshot, since it would have too much to replay, or nothing to start from.
         self.wants_snapshot = False
         self.slow_log = SlowLog(boot.config.slow_method_s)
         #: The share of the time for which the executor may work (``serving.catching_up``), and its work beyond that.
@@ -500,7 +500,8 @@ class Supervisor:
         if self._lacks_threads:
             copy.kill()
             log_bytes = sum(map(len, self._log)) + _SLOT_BYTES * len(self._log)
-            self.wants_snapshot = log_bytes >= max(_STANDBY_LOG_BYTES, len(self._base or b""))
+            is_far_back = log_bytes >= max(_STANDBY_LOG_BYTES, len(self._base or b""))
+            self.wants_snapshot = is_far_back or not (self._standby or self._base)
         else:
             self._rely_on(self._next_slot, copy, None)
 

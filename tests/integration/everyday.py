@@ -179,6 +179,23 @@ class Errors(Everyday):
         return self.tally.unit, repr(self.last.__cause__)
 
 
+class Shape:
+    def __new__(cls, size=None):
+        return super().__new__(Dot if size is None else cls)
+
+
+class Dot(Shape):
+    pass
+
+
+class Shapes(Everyday):
+    def __init__(self):
+        self.shapes = Shape(), Shape(1)
+
+    def step(self, n):
+        return [type(each).__name__ for each in self.shapes]
+
+
 class Window(Everyday):
     needs = ("numpy",)
 

@@ -580,6 +580,15 @@ class Shop:
     assert client.call(shop, "sell") == (22, 2)
 
 
+def test_cache_info_warns_that_it_lacks_the_hits_of_earlier_calls(load: Load) -> None:
+    source = "import functools\none = functools.cache(lambda: 1)\n"
+    client = RestoredLog().open()
+    stats = client.create(load(f"{source}class Stats:\n    def size(self): return one.cache_info().currsize").Stats)
+    with pytest.warns(RuntimeWarning, match="counts no hits") as caught:
+        assert client.call(stats, "size") == 0
+    assert caught[0].lineno == 4
+
+
 def test_a_cached_result_that_cannot_be_pickled_is_warned_of_and_not_kept(load: Load) -> None:
     source = "import functools, struct\nform = functools.cache(lambda: struct.Struct('i'))\n"
     log = RestoredLog()
