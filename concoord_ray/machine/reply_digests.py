@@ -43,7 +43,8 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             return b"waits"
         if answer.outcome is Outcome.RAISED:
             return error_summary(answer.payload).partition(":")[0].replace(" ", ".").rpartition(".")[2].encode()
-        hasher = ResultHasher(self.digests.slot, lambda: _instances(objects.group(object_id) or Group()))
+        records = (objects.group(object_id) or Group()).objects.values()
+        hasher = ResultHasher(self.digests.slot, (each.instance for each in records))
         summary = hasher.hashed(result)
         if hasher.versions:
             self.digests.versions.setdefault(object_id, {}).update(hasher.versions)
@@ -65,10 +66,6 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
                 yield FaultRecord(
                     (object_id,), methods, _cause(record), own.slot, min(entries.values()), FaultKind.REPLY
                 )
-
-
-def _instances(group: Group) -> list[Any]:
-    return [record.instance for record in group.objects.values()]
 
 
 def _cause(record: Record) -> str:

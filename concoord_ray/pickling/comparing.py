@@ -249,8 +249,8 @@ class ResultHasher(Sampler):
     is read once for each depth at which it occurs.
     """
 
-    def __init__(self, seed: int, replicated: Callable[[], Iterable[Any]]) -> None:
-        """``replicated`` returns the objects that reach the caller as handles, so that their state does not count."""
+    def __init__(self, seed: int, replicated: Iterable[Any]) -> None:
+        """``replicated`` are the objects that reach the caller as handles, so that their state does not count."""
         super().__init__(seed)
         self._replicated = replicated
         #: The versions of the packages whose pickles were read. With other versions, equal values may look different.
@@ -306,7 +306,7 @@ class ResultHasher(Sampler):
 
     @functools.cached_property
     def _handles(self) -> set[int]:
-        return set(map(identity, self._replicated()))
+        return set(map(identity, self._replicated))
 
     @functools.cached_property
     def _versions_of(self) -> Callable[[Any], dict[str, str]]:
