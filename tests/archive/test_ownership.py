@@ -62,6 +62,7 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
         ("as_owner", "(DesiredState.OWN, DesiredState.RECOVER)", "(DesiredState.RECOVER,)", "S8"),
         ("requested", "record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for)", "True", "S10"),
         ("withdrawn", "record.desired is desired is DesiredState.OWN", "False", "S10"),
+        ("withdrawn", "replace(record, desired=earlier).as_owner().desired", "earlier", "S10"),
         ("is_fulfilled", "waits_for == Reason.SETTLED", "bool(waits_for)", "S11"),
         ("holds_up_drain", "record.has_members", "not record.is_outside", "S12"),
         ("_from_outside", "is not None and not seen.holds_here", "is not None", "S9"),
