@@ -10,7 +10,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from tests.integration.samples import Call, Tally, every_path
+from tests.integration.samples import Call, Journal, Tally, every_path
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -75,3 +75,9 @@ def test_calls_by_remote_are_executed_in_the_order_in_which_they_were_made() -> 
         record.note.remote(number + 2)
         time.sleep(0.02 * (number % 4))
     assert ray.get(record.all.remote()) == list(range(60))
+
+
+async def test_coroutines_are_applied_in_the_order_in_which_they_were_started() -> None:
+    journal = await Journal.aio()
+    await asyncio.gather(*(journal.add.aio(n) for n in range(1000)))
+    assert await journal.all.aio() == list(range(1000))

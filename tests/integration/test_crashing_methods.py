@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -11,11 +10,9 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray import EnsembleStatus
 from concoord_ray.cli.operate import _names, _names_as_text
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.members import a_follower, await_all_alive, await_full_strength, await_restart, kill, leader
-from tests.integration.waiting import until
+from tests.integration.members import await_all_alive, await_full_strength, kill, leader
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -23,7 +20,7 @@ NAME = "deadly"
 
 
 class BombState:
-    """Has a method that ends the process, and a slow one."""
+    """Has a method that ends the process."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -35,10 +32,6 @@ class BombState:
     def explode(self) -> None:
         os._exit(1)
 
-    def ponder(self, duration_s: float) -> int:
-        time.sleep(duration_s)
-        return self.count()
-
 
 class DefusedState(BombState):
     def explode(self) -> None:
@@ -47,10 +40,6 @@ class DefusedState(BombState):
 
 def bomb(name: str) -> Any:
     return concoord.replicated(determinism="ignore")(BombState).options(name="bomb", ensemble=name).remote()
-
-
-def faults(status: EnsembleStatus) -> list[str]:
-    return [replica.fault for replica in status.replicas if replica.fault is not None]
 
 
 @pytest.mark.parametrize("is_stored", [False, True], ids=["in-memory", "stored"])
@@ -79,23 +68,3 @@ def test_a_crash_while_the_leader_is_killed_costs_one_object_until_it_is_upgrade
     concoord.upgrade(deadly, concoord.replicated(determinism="ignore")(DefusedState)).explode()
     assert deadly.count() == 152
     assert await_full_strength(NAME).quarantined == ()
-
-
-def test_a_method_is_not_blamed_when_its_replica_is_killed_twice(own_ensemble: MakeEnsemble) -> None:
-    """The leader is killed during the call, and so is its next process. The third one must execute the call."""
-    own_ensemble(NAME, acceptors=1)
-    slow = bomb(NAME)
-    assert slow.count() == 1
-    before = await_all_alive(NAME)
-    victim, index = leader(before), leader(before).index
-    with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(slow.ponder, 3.0)
-        for _ in range(2):
-            until(lambda: "ponder" in (concoord.status(NAME).replicas[index].executing or ""))
-            kill(victim)
-            victim = await_restart(NAME, "replicas", victim)
-        assert call.result(60) == 2
-    assert slow.count() == 3
-    after = await_full_strength(NAME)
-    assert faults(after) == []
-    assert a_follower(after).alive

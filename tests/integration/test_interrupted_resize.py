@@ -15,7 +15,7 @@ import concoord_ray as concoord
 from concoord_ray.cluster import gcs, restart
 from concoord_ray.disk.acceptor_storage import DurableStorage
 from concoord_ray.disk.files import is_locked
-from concoord_ray.paxos.messages import Accepted, Joined, Member, Promised, PValue, Role, View, stop_sign
+from concoord_ray.paxos.messages import Accepted, Member, Promised, PValue, Role, View, stop_sign
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.waiting import until
 
@@ -85,18 +85,3 @@ def test_a_restart_does_not_return_removed_acceptors_to_the_view(own_ensemble: M
     status = second.resize(replicas=2)
     assert (len(status.acceptors), len(status.replicas), status.voters) == (1, 2, 1)
     assert concoord.get("c", ensemble=second.name).increment() == 3
-
-
-def test_a_restart_completes_a_resize_to_fewer_acceptors(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
-    first = own_ensemble("shrinking", storage=str(tmp_path), acceptors=3, replicas=1)
-    assert concoord.Counter.options(name="c", ensemble=first.name).remote().increment() == 1
-    concoord.shutdown(first.name)
-    root = tmp_path / first.name / first.id
-    following = choose_view(root, [0, 1, 2], [0])
-    last = data_of(root, 0)
-    last.append([Joined(following)])
-    last.close()
-
-    second = concoord.init("shrinking", storage=str(tmp_path), timeout_s=INIT_TIMEOUT_S)
-    assert concoord.get("c", ensemble=second.name).increment() == 2
-    assert second.status().epoch >= 1

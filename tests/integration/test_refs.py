@@ -18,7 +18,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
-from tests.integration.samples import Call, Journal, every_path
+from tests.integration.samples import Call, every_path
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -59,16 +59,6 @@ def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it(
         ray.get(failed, timeout=60)
     with pytest.raises(TypeError, match="ObjectRef inside of another argument"):
         values["ref"] = [plain]
-
-
-def test_coroutines_are_applied_in_the_order_in_which_they_were_started() -> None:
-    async def main() -> list[Any]:
-        journal = await Journal.aio()
-        await asyncio.gather(*(journal.add.aio(n) for n in range(1000)))
-        result: list[Any] = await journal.all.aio()
-        return result
-
-    assert asyncio.run(main()) == list(range(1000))
 
 
 def test_every_permit_is_accounted_for_when_releases_race_cancels() -> None:

@@ -1,4 +1,4 @@
-"""Replicas restored from snapshots have the same state, and objects that prevent a snapshot or a restore are named."""
+"""An object that cannot be restored from a snapshot is named, and works again once it can be."""
 
 from __future__ import annotations
 

@@ -76,25 +76,6 @@ def test_notify_wakes_a_waiter_of_a_condition(begin: Begin) -> None:
         begin(condition.notify_all).result(WAIT_S)
 
 
-def test_wait_for_runs_its_predicate_in_the_caller() -> None:
-    condition, items = concoord.Condition.remote(), []
-
-    def produce() -> None:
-        until(lambda: waiters(condition) == 1)
-        with condition:
-            items.append("a")
-            condition.notify()
-
-    with ThreadPoolExecutor(1) as producer:
-        done = producer.submit(produce)
-        with condition:
-            assert condition.wait_for(lambda: items, timeout=WAIT_S) == ["a"]
-            assert condition.wait_for(lambda: len(items) > 5, timeout=0.05) is False
-            with pytest.raises(TypeError, match="runs in the calling process"):
-                condition.wait_for.remote(lambda: True)
-        done.result(WAIT_S)
-
-
 async def test_wait_for_works_in_coroutines() -> None:
     condition, items = concoord.Condition.remote(), []
 

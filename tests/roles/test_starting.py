@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -10,28 +9,17 @@ import pytest
 from concoord_ray.disk.files import is_locked
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.member_directory import ProcessInfo
 from concoord_ray.roles.replica import ReplicaRole
 from tests.integration.waiting import until_async
+from tests.roles.test_acceptor import Undecided
 from tests.support.roles import boot
 
 #: An address that no machine has.
 NOWHERE = ProcessInfo("203.0.113.1", "a node", 1)
 HERE = ProcessInfo("127.0.0.1", "a node", 1)
-
-
-class Nobody:
-    """Implements ``roles.member_directory.Discovery``: finds neither members nor a view."""
-
-    async def view(self) -> View:
-        never: asyncio.Future[View] = asyncio.get_running_loop().create_future()
-        return await never
-
-    async def registries(self) -> dict[int, tuple[Address, int]]:
-        return {}
 
 
 @pytest.mark.parametrize(("role", "kind"), [(Role.ACCEPTOR, AcceptorRole), (Role.REPLICA, ReplicaRole)])
@@ -40,11 +28,11 @@ async def test_a_role_that_cannot_listen_unlocks_its_data(
 ) -> None:
     """Otherwise the next attempt in the same process would find the data in use, and begin without them."""
     it = boot(role, storage=str(tmp_path))
-    first = kind(it, NOWHERE, Nobody())
+    first = kind(it, NOWHERE, Undecided())
     with pytest.raises(ConfigurationError, match="cannot listen"):
         await first.start()
     assert not is_locked(it.data_directory())
-    again = kind(it, HERE, Nobody())
+    again = kind(it, HERE, Undecided())
     await again.start()
     if role is Role.ACCEPTOR:
         assert again.messenger.me == first.messenger.me
@@ -52,7 +40,7 @@ async def test_a_role_that_cannot_listen_unlocks_its_data(
     assert [path.name for path in it.data_directory().parent.iterdir()] == [it.data_directory().name]
 
 
-class Begun(Nobody):
+class Begun(Undecided):
     """Implements ``roles.member_directory.Discovery``: the first view is decided."""
 
     async def view(self) -> View:
@@ -77,7 +65,7 @@ async def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path)
     it = boot(Role.REPLICA, storage=str(tmp_path))
     executor = StateMachine(it.ensemble)
     executor.state.next_slot = 500
-    given = ReplicaRole(it, HERE, Nobody())
+    given = ReplicaRole(it, HERE, Undecided())
     await given.start()
     await given.seed(bytes(executor.snapshot()))
     assert sorted(path.name for path in it.data_directory().iterdir()) == ["lock", f"seed-{500:020}"]
