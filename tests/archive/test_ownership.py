@@ -102,7 +102,9 @@ def test_a_drain_waits_for_holders_only_without_a_successor(
 ) -> None:
     usual = {"is_drained": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
     seen: Any = SimpleNamespace(**usual | {"delays_drain": True} | facts)
-    assert next_step(OwnershipRecord("blue", desired, OwnershipState.OWNER), seen) == step
+    record = OwnershipRecord("blue", desired, OwnershipState.OWNER, RunInfo("ours", "id", 0, "id", 1, "3"))
+    assert next_step(record, seen) == step
+    assert ownership.holds_up_drain(record, seen.is_drained) is seen.is_drained
 
 
 @pytest.mark.parametrize(

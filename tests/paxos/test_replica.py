@@ -52,7 +52,7 @@ def leader(now_s: float = 0.0, config: Config = CONFIG) -> Replica:
     one = scout(now_s=now_s, config=config)
     for index in (0, 1):
         one.receive(acceptor(index), promise(one.leader.ballot), now_s)
-    assert one.is_leader
+    assert (one.is_leader, one.election.candidacy) == (True, Candidacy.LEADER)
     sent(one.outputs)
     return one
 

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import logging
-import pickle
-import sys
 from collections import defaultdict
-from datetime import date
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-import numpy as np
-import pandas as pd
 import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.machine.state_machine import StateMachine
-from concoord_ray.objects import Counter, Map, Queue
+from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
-    RULES_0_2,
     RULES_VERSION,
     Batch,
     FaultKind,
@@ -36,151 +29,10 @@ from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.serving.divergence import Comparison
 from concoord_ray.serving.snapshot_transfer import Snapshot, StateKeeping
-from concoord_ray.threadingobject import DQueue
-from tests.machine.log import Log, calling
+from tests.machine.log import Log
+from tests.machine.test_reply_digests import Oracle
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
-
-
-class Oracle:
-    """Answers with whatever the test has put into it."""
-
-    answer: Any = None
-
-    def __init__(self) -> None:
-        self.queue: Any = DQueue()
-
-    def ask(self) -> Any:
-        if isinstance(self.answer, Exception):
-            raise self.answer
-        return self if self.answer is NotImplemented else self.answer
-
-    @readonly
-    def peek(self) -> None: ...
-
-    def wait(self, _concoord_command: Any) -> Any:
-        return self.queue.get(_concoord_command=_concoord_command)
-
-    def hand_on(self) -> None:
-        self.queue.put(self.answer)
-
-
-def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lambda: None) -> list[FaultRecord]:
-    """Return what a replica finds whose answer was ``replayed``, even after a snapshot that came before the check."""
-    log = Log()
-    client = log.open()
-    oracle = client.create(Oracle)
-    waiting = (client.entry(calling(oracle, "wait")),) if method == "hand_on" else ()
-    batch = Batch(0, 0, (*waiting, client.entry(calling(oracle, method))), rules_version=RULES_VERSION)
-    for machine, answer in zip(log.machines, (answered, replayed), strict=True):
-        machine.objects[oracle].instance.answer = answer
-        machine.objects[oracle].instance.hidden = machine is log.machines[0]
-        machine.apply_batch(machine.next_slot, batch)
-        between()
-    restored = StateMachine("here")
-    restored.restore(log.machines[1].snapshot())
-    restored.apply_batch(restored.next_slot, Batch(0, 0, (), replied=tuple(log.machines[0].take_applied().replied)))
-    assert restored.state.unchecked == {}
-    return restored.take_applied().differing
-
-
-class Model:
-    def __init__(self, **attributes: Any) -> None:
-        vars(self).update(attributes)
-
-
-def clique(last: int) -> list[Any]:
-    """Return nodes that all refer to each other."""
-    nodes = [Model(n=n) for n in (*range(20), last)]
-    for node in nodes:
-        vars(node)["others"] = nodes.copy()
-    return nodes
-
-
-@pytest.mark.parametrize(
-    ("answered", "replayed"),
-    [
-        (1, 2),
-        (0, False),
-        (None, date(2020, 1, 1)),
-        (date(2020, 1, 1), date(2020, 1, 2)),
-        ([1, 2], [2, 1]),
-        ([0] * 999 + [1], [0] * 1000),
-        ([2**70], [2**71]),
-        *(
-            [{"a": [wrap(index == 617 and n) for index in range(1000)]} for n in (1, 2)]
-            for wrap in (str, lambda n: (n,), lambda n: {"n": n}, lambda n: {"n": {n}}, lambda n: Model(n=n))
-        ),
-        [np.arange(10**5) == n for n in (50_000, 50_001)],
-        [clique(last) for last in (1, 2)],
-        ({"a": 1, "b": 2}, {"a": 2, "b": 1}),
-        ({(1,): 1, None: 2}, {(1,): 2, None: 1}),
-        (SimpleNamespace(_a=1), SimpleNamespace(_a=2)),
-        (np.arange(3), np.arange(1, 4)),
-        [{"table": pd.DataFrame({"a": [n], "b": ["x"], "c": [0.5]})} for n in (1, 2)],
-        (KeyError("a"), ValueError("a")),
-        (KeyError("a"), "a"),
-    ],
-    ids=lambda each: type(each).__name__,
-)
-def test_another_answer_is_a_fault_that_names_its_method(answered: Any, replayed: Any) -> None:
-    (fault,) = faults(answered, replayed)
-    assert (fault.method, fault.entry) == ("Oracle.ask", 0)
-    assert "peek" in fault.cause
-
-
-def test_the_answer_to_a_call_that_has_waited_is_checked_too() -> None:
-    assert [each.method for each in faults(1, 2, "hand_on")] == ["Oracle.wait or Oracle.hand_on"]
-
-
-@pytest.mark.parametrize(
-    ("answered", "replayed"),
-    [
-        ([(1, 2)] * 2, [(1, 2), pickle.loads(pickle.dumps((1, 2)))]),
-        (set([0, 8]), set([8, 0])),  # noqa: C405
-        (dict.fromkeys(range(500)), dict.fromkeys(reversed(range(500)))),
-        ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
-        ({(1,): 1, None: 2}, {None: 2, (1,): 1}),
-        (np.eye(2), np.asfortranarray(np.eye(2))),
-        (ValueError(f"bad {id(1)}"), ValueError("worded otherwise")),
-        (set(clique(1)), set(clique(1))),
-        (NotImplemented, NotImplemented),  # The object itself, whose state differs.
-    ],
-    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "exception", "cycles", "handle"],
-)
-def test_an_equal_answer_is_no_fault(answered: Any, replayed: Any) -> None:
-    assert faults(answered, replayed) == []
-
-
-def test_of_a_librarys_object_only_public_attributes_count_and_only_in_one_version(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    package = sys.modules[__name__.partition(".")[0]]
-    monkeypatch.setattr(package, "__version__", "1", raising=False)
-    assert not faults(Model(size=1, _cache=1), Model(size=1, _cache=2))
-    assert faults(Model(size=1), Model(size=2))
-    assert not faults(Model(size=1), Model(length=1), between=lambda: setattr(package, "__version__", "2"))
-    assert faults(1, 2, between=lambda: setattr(package, "__version__", "3"))
-
-
-@pytest.mark.parametrize(
-    ("cls", "call", "rules_version", "is_digested"),
-    [
-        (Queue, ("qsize",), RULES_VERSION, False),
-        (Map, ("alter_and_get", "key", lambda _: 1), RULES_VERSION, True),
-        (Oracle, ("ask",), RULES_0_2, False),
-    ],
-)
-def test_digests_are_kept_only_of_a_users_code_and_not_of_an_earlier_releases_log(
-    cls: type, call: Any, rules_version: int, is_digested: bool
-) -> None:
-    log = Log()
-    client = log.open()
-    entry, machine = client.entry(calling(client.create(cls), *call)), log.machines[0]
-    machine.state.rules_version = rules_version
-    machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
-    assert bool(machine.state.unchecked) is is_digested
-
 
 # Objects that are compared in turn.
 
@@ -396,6 +248,7 @@ def test_a_follower_that_waits_for_the_leaders_state_can_lead() -> None:
         node.service.receive_peer(leader, Reinstall(1), cluster.now_s)
     cluster.run(4.0)
     assert client.call(careless, "add") == 1
+    assert cluster.leader.service.state._differs_at == 0
 
 
 def test_every_called_object_is_compared_also_by_a_replica_that_was_restored_meanwhile() -> None:
