@@ -92,20 +92,14 @@ class Method(Generic[P, R]):
         "_key",
         "_name",
         "_object_id",
-        "_owner",
+        "_owner",  # Unused. Methods that earlier releases have pickled have it.
         "_stored",
         "_timeout_s",
     )
     __doc__ = _Doc(__doc__)
 
     def __init__(
-        self,
-        handle: Handle[Any],
-        name: str,
-        flags: int,
-        timeout_s: float | None = None,
-        owner: str | None = None,
-        key: str | None = None,
+        self, handle: Handle[Any], name: str, flags: int, timeout_s: float | None = None, key: str | None = None
     ) -> None:
         self._handle = handle
         info = handle.concoord_info()
@@ -117,8 +111,6 @@ class Method(Generic[P, R]):
         self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
         self._key = key
         self._timeout_s = timeout_s
-        #: The caller that this method's calls count for. If it is None, that is the thread or task that makes each.
-        self._owner = owner
 
     def __repr__(self) -> str:
         return f"<method {self._name} of {self._handle!r}>"
@@ -177,15 +169,11 @@ class Method(Generic[P, R]):
         if idempotency_key is not None:
             check_key(idempotency_key, self._name, self._flags)
         timeout_s, key = checked_timeout(timeout) or self._timeout_s, idempotency_key or self._key
-        return type(self)(self._handle, self._name, self._flags, timeout_s, self._owner, key)
+        return type(self)(self._handle, self._name, self._flags, timeout_s, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
         raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
-
-    def of_caller(self) -> Method[P, R]:
-        """Return this method with all its calls counting as the current thread's or task's, whoever makes them."""
-        return type(self)(self._handle, self._name, self._flags, self._timeout_s, current_owner(), self._key)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make the call, and wait for the result."""
@@ -204,7 +192,7 @@ class Method(Generic[P, R]):
 
         The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
         """
-        owner = self._owner or current_owner()
+        owner = current_owner()
         if self._flags & TAKES:  # Here, and not in the task that awaits the call.
             before_acquire(self._handle.concoord_connection().client, self._handle.concoord_info(), owner)
         return self._aio(args, kwargs, owner, calling_line() if self._flags & PARKS else None)
@@ -299,7 +287,7 @@ class Method(Generic[P, R]):
         """
         block = None
         if not owner:
-            owner = self._owner or current_owner()
+            owner = current_owner()
             if self._flags & TAKES:
                 block = before_acquire(client, self._handle.concoord_info(), owner)
         if block is None and running_blocks():

@@ -119,13 +119,11 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], b
             return lambda: Bucket(parent).get(key) or b""
     except ArchiveUnavailable as error:
         errors.append(error)
-    raise (
-        errors[0]
-        if errors
-        else ConfigurationError(
-            f"source={url!r}: there is no backup there, and no archive of an ensemble called {name!r}. "
-            f"'concoord archive {url}' lists the archives."
-        )
+    if errors:
+        raise errors[0]
+    raise ConfigurationError(
+        f"source={url!r}: there is no backup there, and no archive of an ensemble called {name!r}. "
+        f"'concoord archive {url}' lists the archives."
     )
 
 

@@ -458,7 +458,8 @@ class HandshakeTransport(asyncio.Protocol):
         # The timeout starts here, not in connection_made: with TLS that is called only after the peer's first round
         # trips.
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(HANDSHAKE_TIMEOUT_S, self._expire)
+        late = HandshakeFailed(f"the handshake did not finish within {HANDSHAKE_TIMEOUT_S} s.")
+        self._timer = loop.call_later(HANDSHAKE_TIMEOUT_S, self._fail, RefusalReason.TIMEOUT, late)
 
     def abandon(self, refusal: RefusalReason, error: Exception) -> None:
         """End the handshake with this error, unless it has ended already."""
@@ -529,10 +530,6 @@ class HandshakeTransport(asyncio.Protocol):
             self._transport.set_protocol(connection)
             self._settled(HandshakeOutcome(connection))
             connection.begin(rest)
-
-    def _expire(self) -> None:
-        error = HandshakeFailed(f"the handshake did not finish within {HANDSHAKE_TIMEOUT_S} s.")
-        self._fail(RefusalReason.TIMEOUT, error)
 
     def _fail(self, refusal: RefusalReason, error: Exception, *, told: bool = False) -> None:
         """End the handshake with an error, and close the transport.

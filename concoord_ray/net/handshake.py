@@ -339,13 +339,7 @@ class ListenerHandshake:
 
     def receive(self, payload: bytes) -> Step:
         """Handle a payload from the connector, which must send a ``Hello`` and then a ``Proof``."""
-        step, self._awaits = self._step(payload, self._awaits), None
-        if step.error is None and step.peer is None:
-            self._awaits = Proof
-        return step
-
-    def _step(self, payload: bytes, awaited: type[Hello] | type[Proof] | None) -> Step:
-        message = _read(payload, awaited)
+        message, self._awaits = _read(payload, self._awaits), None
         if isinstance(message, Step):
             return message
         if isinstance(message, Hello):
@@ -360,7 +354,7 @@ class ListenerHandshake:
         if mismatch is not None:
             return _refuse(mismatch, self._identity, connector.protocol, connector.python)
         self._transcript = _Transcript(connector, self._identity, hello.nonce, self._nonce, self._binding)
-        proof = _proof(self._secret, _LISTENER_LABEL, self._transcript)
+        proof, self._awaits = _proof(self._secret, _LISTENER_LABEL, self._transcript), Proof
         return Step(reply=_encode(Challenge(self._identity, self._nonce, proof)))
 
     def _admit(self, transcript: _Transcript, proof: Proof) -> Step:

@@ -128,7 +128,7 @@ class ShippedPrimitive(Primitive, Shipped):
     @readonly
     def inspect(self) -> Inspection:
         """Return a report on the callers that hold a grant of this object, and on the calls that wait in it."""
-        return inspect(self)
+        return inspect(self, getattr(self, "_watchers", ()))  # Those are the calls of ``lost``.
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:

@@ -251,12 +251,6 @@ class Lock(ShippedPrimitive, Enterable[int]):
         self._admit()
         return True
 
-    @method
-    @readonly
-    def inspect(self) -> Inspection:
-        """Return who holds the lock, since when and with which token, and who waits."""
-        return inspect(self, self._watchers)
-
     # ``MultiLock`` calls the following methods on the first of its locks.
 
     @method

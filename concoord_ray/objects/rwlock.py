@@ -25,16 +25,13 @@ from concoord_ray.objects.bases import (
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import RULES_0_2
-from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
-from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
     awaits_loss,
     gives_back,
-    readonly,
     takes,
     with_block,
 )
@@ -152,12 +149,6 @@ class RWLock(ShippedPrimitive):
         if not grants or (other is not None and call.effects.rules_version <= RULES_0_2):
             raise RuntimeError("cannot await the loss of a lock that is not held")
         return bool(grants[0].why) or cast("bool", self._watchers.park(self, note=other))
-
-    @method
-    @readonly
-    def inspect(self) -> Inspection:
-        """Return who holds the lock, since when, and who waits."""
-        return inspect(self, self._watchers)
 
     # The hooks of ``Primitive``.
 

@@ -37,10 +37,8 @@ from concoord_ray.objects.bases import (
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import RULES_0_2
-from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
-from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
@@ -378,12 +376,6 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     def describe(self) -> str:
         """Return the semaphore's repr, with its count."""
         return repr(self)
-
-    @method
-    @readonly
-    def inspect(self) -> Inspection:
-        """Return who holds permits, how many and since when, and who waits."""
-        return inspect(self, self._watchers)
 
     # The hooks of ``Primitive``.
 

@@ -71,7 +71,7 @@ class _SteppingClient(Client):
 
     @override
     def run(self, call: PendingCall) -> None:
-        if self.replica.is_executing_here and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
+        if SANDBOX.has_this_thread and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop:
             super().run(call)
@@ -85,7 +85,7 @@ class _SteppingClient(Client):
     @override
     def is_on_loop(self) -> bool:
         """Whether this thread runs the client's loop or is executing a call. Such a thread must not wait for a call."""
-        return super().is_on_loop or self.replica.is_executing_here
+        return super().is_on_loop or SANDBOX.has_this_thread
 
     @override
     def begin(self, call: PendingCall) -> None:

@@ -49,11 +49,6 @@ class InProcessReplica:
         client.on_loop(client.tracker.connected, LEADER)
         self.send(Leading())
 
-    @property
-    def is_executing_here(self) -> bool:
-        """Whether the calling thread is inside a local state machine, for example at a debugger's prompt."""
-        return SANDBOX.has_this_thread
-
     def receive(self, to: Member, message: WireMessage) -> None:
         """Handle a message of the client."""
         if isinstance(message, Burst):

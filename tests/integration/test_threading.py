@@ -12,6 +12,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.client.calls import current_owner
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -19,6 +20,16 @@ pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 #: Starts a call that may wait, and returns its future.
 Begin = Callable[..., "Future[Any]"]
 WAIT_S = 30.0
+
+
+def of_caller(method: Any) -> Any:
+    """Return a method whose calls count as those of the present thread, on whichever thread they are made."""
+    caller, base = current_owner(), type(method)
+
+    def command(self: Any, client: Any, args: Any, kwargs: Any, used: Any = None, **_: Any) -> Any:
+        return base._command(self, client, args, kwargs, used, owner=caller)
+
+    return type("Mine", (base,), {"_command": command})(method._handle, method._name, method._flags, method._timeout_s)
 
 
 @pytest.fixture(params=["remote", "direct", "aio"])
@@ -30,7 +41,7 @@ def begin(request: pytest.FixtureRequest) -> Iterator[Begin]:
     with ThreadPoolExecutor(16) as pool:
 
         def call(method: Any, *args: Any, **kwargs: Any) -> Future[Any]:
-            mine = method.of_caller()
+            mine = of_caller(method)
             if request.param == "remote":
                 future: Future[Any] = mine.remote(*args, **kwargs).future()
                 return future
