@@ -11,6 +11,7 @@ import sys
 import uuid
 import zlib
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -98,7 +99,7 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     if "users" in ids:
         check_additions_of_format_2(another, ids)
     if "shard" in ids:
-        assert log.machines[1].objects.find("shard").shards[1] == ("there", 9)
+        assert [each.shards[1] for each in log.machines[1].objects.named() if each.name == "shard"] == [("there", 9)]
         assert result(another.ask(of_key(ids["shard"], 17, "locked"))) is True
         assert 380 < another.call(ids["in debt"], "retry_after") < 400
         assert [each.item for each in another.call(ids["put off"], "dead_letters")] == ["reject"]
@@ -230,7 +231,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(boss, app.Boss).has(0) is True
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         if path.name >= "format3":
-            visits = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
+            visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
             assert visits[17].greet()[0] == "welcome 17"
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
