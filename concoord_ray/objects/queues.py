@@ -434,13 +434,14 @@ class PriorityQueue(Queue[T]):
     """
 
     #: Whether an item has ever had an opaque field. Until then Python can compare the items by itself.
-    _has_opaque = False
+    #: Snapshots store it under this name.
+    _has_sealed = False
 
     @override
     def _index(self, item: _QueueItem) -> int:
         if _is_partly_opaque(item.value):
-            self._has_opaque = True
-        key: Any = self._rank if self._has_opaque else _value
+            self._has_sealed = True
+        key: Any = self._rank if self._has_sealed else _value
         first = bisect_left(self._items, key(item), key=key)
         last = bisect_right(self._items, key(item), first, key=key)
         return bisect_left(self._items, item.number, first, last, key=_number)

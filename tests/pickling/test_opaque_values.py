@@ -9,6 +9,7 @@ import sys
 import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from fractions import Fraction
 from typing import Any
 
 import numpy as np
@@ -121,6 +122,14 @@ def test_a_priority_queue_opens_a_payload_only_on_a_tie(library: Any) -> None:
     queue.put((2, thing(6)))
     assert set(library.opened_on_replicas) == {6, 7}
     assert queue.get_many(4) == [(1, thing(8)), (2, thing(6)), (2, thing(7)), (3, thing(9))]
+
+
+def test_a_priority_queue_remembers_that_it_has_opaque_values(client: Client) -> None:
+    queue = client.create(objects.PriorityQueue)
+    client.call(queue, "put", (1, opaque_values.make_opaque(Fraction(1, 2))))
+    assert vars(client.log.machines[0].objects[queue].instance)["_has_sealed"]  # As release 0.2.0 has stored it.
+    client.call(queue, "put", (1, 0))
+    assert client.call(queue, "get") == (1, 0)
 
 
 def test_the_value_of_a_ref_is_opaque_unless_it_is_a_key_too(library: Any) -> None:
@@ -278,7 +287,7 @@ def test_a_failed_import_says_on_which_side(library: Any, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("name", ["Key", "Slotted", "Pair", "Plain"])
-def test_a_later_release_reads_and_compares_what_an_earlier_one_has_opaque(
+def test_a_later_release_reads_and_compares_the_opaque_values_of_an_earlier_one(
     client: Client, load: Load, name: str
 ) -> None:
     table = client.create(objects.Map, {"a": opaque_values.make_opaque(getattr(load(FIRST), name)(1))})
@@ -323,7 +332,7 @@ def test_code_of_another_python_is_not_run(client: Client, load: Load, monkeypat
 # Parts.
 
 
-def test_a_handle_in_a_opaque_value_keeps_its_object_alive() -> None:
+def test_a_handle_in_an_opaque_value_keeps_its_object_alive() -> None:
     client = _Log().open()
     table = client.create(objects.Map)
     for key in ("kept", *["replaced"] * 3 * FIRST_SEARCH):
