@@ -89,6 +89,13 @@ _PROTOCOL = 5
 #: The first byte of a pair in MessagePack. No pickle begins with it.
 _PAIR = 0x92
 _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
+#: The classes of a ``status()`` have no tags, and users may have stored one. Their modules now, by their earlier names.
+_MOVED = {
+    ("concoord_ray.cluster.members", "EnsembleStatus"): "concoord_ray.api.health",
+    ("concoord_ray.cluster.members", "MemberStatus"): "concoord_ray.api.health",
+    ("concoord_ray.protocol.results", "ExecutorLoad"): "concoord_ray.protocol.executor_results",
+    ("concoord_ray.protocol.results", "MethodTime"): "concoord_ray.protocol.executor_results",
+}
 
 
 class MissingCode(ImportError):
@@ -472,7 +479,7 @@ class Finder:
         if name == import_module.__name__ and module == import_module.__module__:
             return imported
         find: Any = self._makers.get(IMPORTED, imported)
-        return self._makers.get((module, name)) or find(module, name)
+        return self._makers.get((module, name)) or find(_MOVED.get((module, name), module), name)
 
     def _tagged(self, tag: str, version: int) -> Any:
         found = tagged(tag, version)

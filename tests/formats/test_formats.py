@@ -28,6 +28,7 @@ from concoord_ray.disk.log_files import read_saved
 from concoord_ray.machine import quarantine_modes
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Accepted
+from concoord_ray.pickling.values import decode
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import CloseSession, Lookup
 from concoord_ray.protocol.families import CONTAINS
@@ -244,6 +245,20 @@ def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     data = b"".join([bytes(log.machines[0].snapshot()), *log.batches])
     pickled_names = re.findall(rb"\x8c.(concoord_ray[\w.]*)\x94", data, re.DOTALL)
     assert set(pickled_names) == {b"concoord_ray.protocol.tags"}
+
+
+@pytest.mark.parametrize(
+    "old_name",
+    [
+        "cluster.members.EnsembleStatus",
+        "cluster.members.MemberStatus",
+        "protocol.results.ExecutorLoad",
+        "protocol.results.MethodTime",
+    ],
+)
+def test_a_status_that_a_user_has_stored_with_an_earlier_release_is_read(old_name: str) -> None:
+    module, _, name = f"concoord_ray.{old_name}".rpartition(".")
+    assert decode(f"c{module}\n{name}\n.".encode(), lambda *_: None).__name__ == name
 
 
 def test_every_shipped_class_has_a_tag() -> None:
