@@ -197,7 +197,7 @@ class Sampler(_ContentWalk):
 
     @override
     def _name(self, cls: type) -> str:
-        return type_name(counts_as(cls))
+        return _as_unpickled(type_name(counts_as(cls)))
 
     @override
     def add(self, value: Any, budget: int) -> int:
@@ -314,7 +314,7 @@ class ResultHasher(Sampler):
 
     @override
     def _name(self, cls: type) -> str:
-        return counts_as(cls).__name__
+        return _as_unpickled(counts_as(cls).__name__)
 
     @override
     def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
@@ -327,9 +327,15 @@ class ResultHasher(Sampler):
 
     @override
     def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
-        if type(state) is dict and self._versions_of(type(value)).keys() - {"python"}:
+        versions = self._versions_of(type(value))
+        if type(state) is dict and any(version for package, version in versions.items() if package != "python"):
             kind = kind._replace(cached=kind.cached.union(filter(_PRIVATE.match, map(str, state))))
         return super()._attributes(value, state, kind)
+
+
+def _as_unpickled(class_name: str) -> str:
+    """Return the name of the class that a value has after a snapshot. It is another for two of NumPy's dtypes."""
+    return class_name.replace("LongLongDType", "Int64DType")
 
 
 def _encoded(plain: Any) -> bytes:
@@ -341,13 +347,17 @@ def _encoded(plain: Any) -> bytes:
 
 
 def _versions_of(cls: type) -> dict[str, str]:
-    """Return the versions of the packages that define a class and its bases. The standard library is "python"."""
+    """Return the versions of the packages that define a class and its bases. The standard library is "python".
+
+    A version is empty if the package has none, or is not imported here, as when its class has come by value.
+    """
     versions = {}
     for package in {str(base.__module__).partition(".")[0] for base in cls.__mro__[:-1]}:
         if package in sys.stdlib_module_names:
             versions["python"] = str(sys.version_info.minor)
-        elif type(version := getattr(sys.modules.get(package), "__version__", None)) is str:
-            versions[package] = version
+        else:
+            version = getattr(sys.modules.get(package), "__version__", "")
+            versions[package] = version if type(version) is str else ""
     return dict(sorted(versions.items()))
 
 

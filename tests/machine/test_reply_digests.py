@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import Any
 
 import pytest
@@ -82,7 +83,8 @@ def test_of_a_librarys_object_only_public_attributes_count_and_only_in_one_versi
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     package = sys.modules[__name__.partition(".")[0]]
-    monkeypatch.setattr(package, "__version__", "1", raising=False)
+    appear = partial(monkeypatch.setattr, package, "__version__", "1", raising=False)  # As by the package's import.
+    assert not faults(Model(size=1, _cache=1), Model(size=1, _cache=1), between=appear)
     assert not faults(Model(size=1, _cache=1), Model(size=1, _cache=2))
     assert faults(Model(size=1), Model(size=2))
     assert not faults(Model(size=1), Model(length=1), between=lambda: setattr(package, "__version__", "2"))

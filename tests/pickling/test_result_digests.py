@@ -59,10 +59,11 @@ def test_another_answer_is_a_fault(answered: Any, replayed: Any) -> None:
         ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
         ({(1,): 1, None: 2}, {None: 2, (1,): 1}),
         (np.eye(2), np.asfortranarray(np.eye(2))),
+        (np.dtype(np.longlong), pickle.loads(pickle.dumps(np.dtype(np.longlong)))),
         (set(clique(1)), set(clique(1))),
         (NotImplemented, NotImplemented),  # The object itself, whose state differs.
     ],
-    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "cycles", "handle"],
+    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "dtype", "cycles", "handle"],
 )
 def test_an_equal_answer_is_no_fault(answered: Any, replayed: Any) -> None:
     assert faults(answered, replayed) == []
