@@ -48,7 +48,7 @@ class AcceptorRole(MessageHandler):
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self._data = _open_storage(boot) if boot.config.storage else _open_journal(boot, process)
-        #: With ``storage=``, the acceptor answers nothing until it has stored a ``EnsembleMetadata``, which a restart
+        #: With ``storage=``, the acceptor answers nothing until it has stored the ``EnsembleMetadata``, which a restart
         #: needs.
         self._lacks_metadata = isinstance(self._data, DurableStorage) and not _is_current(self._data.metadata, boot)
         interval_s = _CHECK_INTERVAL_S if boot.config.storage else min(_JOURNAL_INTERVAL_S, boot.config.disk_retry_s)

@@ -68,9 +68,7 @@ def test_an_acceptor_answers_no_p1a_before_it_has_metadata(tmp_path: Path, monke
     asyncio.run(check_it_answers_after_the_metadata(boot(Role.ACCEPTOR, storage=str(tmp_path)), monkeypatch))
 
 
-def test_an_acceptor_with_a_view_first_writes_a_missing_metadata(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_acceptor_with_a_view_first_writes_missing_metadata(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     it = boot(Role.ACCEPTOR, storage=str(tmp_path))
     before = DurableStorage(
         it.data_directory(), ensemble=it.ensemble, role=Role.ACCEPTOR, index=it.index, incarnation=7
