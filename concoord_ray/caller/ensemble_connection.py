@@ -109,6 +109,8 @@ class EnsembleConnection:
             self.client.tracker.advice = _IN_CHILD
         self.client.learn(known)
         self.client.start()
+        if known.members and not self._is_inherited:  # The client connects meanwhile.
+            self.client.learn(gcs.find_gateway(plan, gateway_index(node_id)))
         #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
         #: Later refs of these methods come from the gateway.
         self.needs_gateway: set[str] = set()

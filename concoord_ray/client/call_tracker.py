@@ -89,7 +89,7 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.lineage import is_recovery
-from concoord_ray.protocol.messages import Kept, Read, Reply, Request
+from concoord_ray.protocol.messages import Kept, Leading, Read, Reply, Request
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 
@@ -203,6 +203,8 @@ class CallTracker(LeaderClient):
         self._on_stop = on_stop
         self._on_tick = on_tick
         self._session: ClientSession | None = None
+        #: The replica that the gateway has named as the leader, until this process is connected to it.
+        self._gateways_leader: Member | None = None
         #: The id of the latest session, even if that has ended. Under this id the ensemble records the unnamed objects
         #: for which this process has handles.
         self._last_session = OWN
@@ -359,10 +361,6 @@ class CallTracker(LeaderClient):
         else:
             self._acknowledge(call)
         call.end(reply)
-
-    def is_led_by(self, replica: Member) -> bool:
-        """Return whether this replica leads, as far as this process has heard."""
-        return self.requests.leader == replica.index and self._replicas.get(replica.index) == replica
 
     @property
     def last_used(self) -> str:
@@ -638,6 +636,13 @@ class CallTracker(LeaderClient):
             )
             self._session.lease_s = self._lease_s()
             self._session.open(now_s)
+            self._open_early(self.gateway.member)
+
+    def _open_early(self, peer: Member | None) -> None:
+        """While no leader is known, ask a replica or the gateway for the session. A follower only says no."""
+        opening = None if self._session is None else self._session.opening
+        if opening is not None and peer is not None and self.requests.leader is None:
+            self.messenger.send(peer, opening)
 
     def update_lease(self, call: PendingCall | None) -> None:
         """Set the session's lease to the longest of the ``leases``.
@@ -657,11 +662,13 @@ class CallTracker(LeaderClient):
 
     @override
     def connected(self, member: Member) -> None:
-        """Ask a replica for the session at once, which saves a round trip if it leads. A follower only says no."""
+        """Use a replica at once. Waiting until it says whether it leads would take a round trip."""
         super().connected(member)
-        opening = None if self._session is None else self._session.opening
-        if opening is not None and member.role is Role.REPLICA and self.requests.leader is None:
-            self.messenger.send(member, opening)
+        if member == self._gateways_leader:
+            self._gateways_leader = None
+            self.receive(member, [Leading()] if self.leader is None else [])
+        elif member.role is Role.REPLICA:
+            self._open_early(member)
 
     def _lease_s(self) -> float:
         return max([self._config.session_ttl_s - self._config.heartbeat_interval_s, *self.leases])
@@ -713,7 +720,7 @@ class CallTracker(LeaderClient):
 
     def leader_address(self) -> tuple[Member, Address] | None:
         """Return the replica that leads and its address, None if none is known."""
-        leader = None if self.requests.leader is None else self._replicas.get(self.requests.leader)
+        leader = self.leader
         address = None if leader is None else self.messenger.peers.targets(Role.REPLICA).get(leader)
         return None if leader is None or address is None else (leader, address)
 
@@ -766,11 +773,18 @@ class CallTracker(LeaderClient):
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
         if source.role is not Role.GATEWAY:
             super().receive(source, messages)
-        elif ends := [each for each in messages if type(each) is ShuttingDown]:
-            self.gateway.served_by(source)
-            self.gone(ends[0].following)
-        elif Serving() in messages:
-            self.gateway.served_by(source)
+            return
+        for message in messages:
+            if type(message) is ShuttingDown:
+                self.gateway.served_by(source)
+                self.gone(message.following)
+            elif type(message) is Serving:
+                self.gateway.served_by(source)
+                self._gateways_leader = None if message.leader in self._replicas.values() else message.leader
+                self._open_early(source)
+            elif type(message) is Reply:
+                self.requests.answered(message, time.monotonic())
+                self.perform()
 
     @override
     def disconnected(self, member: Member) -> None:

@@ -155,7 +155,7 @@ class FastPath:
             return
         is_usable = False
         try:
-            is_usable = tracker.is_led_by(connection.leader) and self._exchange(connection, call, wait_s)
+            is_usable = tracker.leader == connection.leader and self._exchange(connection, call, wait_s)
         finally:
             if is_usable:
                 self._free.append(connection)

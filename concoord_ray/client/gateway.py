@@ -6,6 +6,9 @@ starts a task on the gateway that only waits (``GatewayRole.collect``), and retu
 arrives, the client posts it to the task (``GatewayClient``). The client stores the result until the ref has resolved.
 If the gateway dies, Ray runs the tasks again, and the clients post again.
 
+The gateway is connected to the leader already. So it opens the session of a new client, while that is still connecting
+to the replicas, which saves two round trips. The client repeats the request itself, and so does not depend on this.
+
 An actor keeps its node from scaling down. So a gateway on a node without members retires when no client is connected,
 and a Ray worker disconnects from the gateway when it runs no task that uses the ensemble.
 """
@@ -32,7 +35,7 @@ from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, is_here
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
-from concoord_ray.protocol.messages import Request
+from concoord_ray.protocol.messages import Reply, Request
 from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index
 from concoord_ray.roles.messaging import Messenger
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
@@ -79,7 +82,7 @@ class _Mailbox:
 
 
 class GatewayRole(LeaderClient):
-    """The gateway of one node. It sends requests to the leader only to end the sessions of dead processes."""
+    """The gateway of one node. It sends requests to the leader only to open sessions, and to end those of the dead."""
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         super().__init__(boot, process, discovery)
@@ -93,6 +96,8 @@ class GatewayRole(LeaderClient):
         self._watches = Watches(_WATCHED_PROCESSES, self._client_died)
         #: Sessions of processes that have died, by the seq of the unanswered ``ExpireSession`` entry for each.
         self._dying: dict[int, int] = {}
+        #: The clients whose sessions are being opened, by the seq of each one's request.
+        self._opening: dict[int, Member] = {}
         #: The first message to each new client. It is None once the gateway retires.
         self._greeting: Serving | ShuttingDown | None = Serving()
         self._sweep_at_s = 0.0
@@ -158,7 +163,7 @@ class GatewayRole(LeaderClient):
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
-            self.messenger.send(member, self._greeting)
+            self.messenger.send(member, Serving(self.leader) if self._greeting == Serving() else self._greeting)
 
     @override
     def disconnected(self, member: Member) -> None:
@@ -183,6 +188,10 @@ class GatewayRole(LeaderClient):
                     self._discard(key)
             elif type(message) is WatchProcess:
                 self._watches.watch(message)
+            elif type(message) is Request:
+                self._opening[message.entry.seq] = source
+                self.requests.submit(message, time.monotonic())
+                self.perform()
 
     @override
     def tick(self, now_s: float) -> None:
@@ -197,13 +206,15 @@ class GatewayRole(LeaderClient):
             self._greeting = None
             self.has_retired.set()
         super().tick(now_s)
-        if not self._dying:
+        if not (self._dying or self._opening):
             self.messenger.tick_in(_IDLE_TICK_S)
 
     @override
     def ended(self, ending: Ending) -> None:
-        session = self._dying.pop(ending.seq)
-        if isinstance(ending, Failed):  # No leader: retry.
+        client, session = self._opening.pop(ending.seq, None), self._dying.pop(ending.seq, None)
+        if client is not None and isinstance(ending, Reply):
+            self.messenger.send(client, ending)
+        elif session is not None and isinstance(ending, Failed):  # No leader: retry.
             self._client_died(session)
 
     def _mailbox(self, key: str) -> _Mailbox:

@@ -31,6 +31,12 @@ class LeaderClient(MessageHandler):
         #: Messages of the request sender that wait until the connection has room.
         self._held: deque[ToReplica] = deque()
 
+    @property
+    def leader(self) -> Member | None:
+        """The replica that leads, as far as this process has heard. Any thread may ask."""
+        index = self.requests.leader
+        return None if index is None else self._replicas.get(index)
+
     async def start(self) -> None:
         """Begin to connect."""
         await self.messenger.start()
@@ -102,11 +108,10 @@ class LeaderClient(MessageHandler):
         Messages for an earlier leader are dropped, since the request sender has queued them again for the present
         leader.
         """
-        held, peers, leader = self._held, self.messenger.peers, self.requests.leader
-        replica = None if leader is None else self._replicas.get(leader)
+        held, peers, replica = self._held, self.messenger.peers, self.leader
         while held:
             index, message = held[0]
-            if replica is not None and index == leader:
+            if replica is not None and index == replica.index:
                 if not peers.has_room(replica):
                     peers.when_room(replica, self._send_held)
                     return

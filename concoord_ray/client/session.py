@@ -399,16 +399,20 @@ class RequestSender:
         if entry.acks:
             self._lost_acks.append((entry.session, entry.acks))
 
+    def answered(self, reply: Reply, now_s: float) -> None:
+        """Handle a reply, whoever has brought it."""
+        if self._pending.pop((reply.session, reply.seq), None) is not None:
+            self.endings.append(reply)
+            self._busy_since_s = None
+            if reply.seq > 0 and reply.session:
+                self._replied_at_s, self._replied_seq = now_s, reply.seq
+            if self._waiting:
+                self._send_waiting(1)
+
     def receive(self, index: int, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from the replica at ``index``."""
         if isinstance(message, Reply):
-            if self._pending.pop((message.session, message.seq), None) is not None:
-                self.endings.append(message)
-                self._busy_since_s = None
-                if message.seq > 0 and message.session:
-                    self._replied_at_s, self._replied_seq = now_s, message.seq
-                if self._waiting:
-                    self._send_waiting(1)
+            self.answered(message, now_s)
             if index == self.leader:  # Nothing changes about who leads.
                 self._leadership.heard(index, now_s)
                 return

@@ -418,7 +418,7 @@ class RoleActor:
             return False
         self._role = role
         self._has_started.set()
-        if boot.role in (Role.REPLICA, Role.REGISTRY):
+        if boot.role is not Role.ACCEPTOR:
             self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.messenger.own_report()))
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
             exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")

@@ -448,6 +448,8 @@ def erase(plan: Plan, following: Run | None = None) -> None:
     This does nothing if the stopped run has been removed already.
     """
     _update(plan, lambda _: following)
+    for key in records().keys(_gateway_key(plan, "")):
+        records().delete(key)
 
 
 def find_view(plan: Plan) -> View | None:
@@ -565,7 +567,10 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
 
 
 def set_started(plan: Plan, report: MemberReport) -> None:
-    """Record a member's address instead of its predecessor's, which had the same role and ordinal."""
+    """Record a member's address instead of its predecessor's, which had the same role and ordinal.
+
+    A cluster may have thousands of gateways, so each has a key of its own.
+    """
 
     def place_of(each: MemberReport) -> tuple[Role, int]:
         return each.member.role, ordinal_of(each.member.index)
@@ -573,7 +578,16 @@ def set_started(plan: Plan, report: MemberReport) -> None:
     def changed(run: Run) -> Run:
         return replace(run, started=(*(each for each in run.started if place_of(each) != place_of(report)), report))
 
-    _update(plan, changed)
+    if report.member.role is Role.GATEWAY:
+        records().put(_gateway_key(plan, report.member.index), msgspec.msgpack.encode([report]), overwrite=True)
+    else:
+        _update(plan, changed)
+
+
+def find_gateway(plan: Plan, index: int) -> Directory:
+    """Return a directory with the gateway that has last started with this index, if any has. It may have retired."""
+    found = records().get(_gateway_key(plan, index))
+    return Directory(() if found is None else msgspec.msgpack.decode(found, type=tuple[MemberReport, ...]))
 
 
 def plan_names() -> list[str]:
@@ -593,6 +607,10 @@ def find_plans() -> list[Plan]:
 
 def _numbers(name: str) -> list[int]:
     return [int(key.split(":")[2]) for key in records().keys(f"plan:{name}:")]
+
+
+def _gateway_key(plan: Plan, index: int | str) -> str:
+    return f"address:{plan.actor_name(Role.GATEWAY, index)}"
 
 
 def _key(name: str, number: int) -> str:

@@ -113,7 +113,7 @@ class EventRecorder(logging.Handler):
 
 
 async def report_start(boot: Boot, report: MemberReport) -> None:
-    """Put this member's address into the run's record, so that a new client need not ask a registry first."""
+    """Put this member's address into the GCS, so that a new client need not ask a registry first."""
     hint = MemberReport(report.member, report.address, report.node_id, report.pid)
     try:
         await asyncio.to_thread(gcs.set_started, Plan.of(boot), hint)

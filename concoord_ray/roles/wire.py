@@ -15,6 +15,7 @@ from concoord_ray.paxos.messages import (
     Decisions,
     Following,
     Heartbeat,
+    Member,
     NewerView,
     P1a,
     P1b,
@@ -88,6 +89,9 @@ class RefUpdate(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field=
 
 class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="type"):
     """Gateway to client: I will not retire while you are connected."""
+
+    #: The replica that the gateway sends its requests to.
+    leader: Member | None = None
 
 
 class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_field="type"):

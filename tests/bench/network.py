@@ -112,8 +112,9 @@ def _ways(node_id: str, nodes: list[Host]) -> dict[str, partial[float]]:
         "each grant among four contenders: async Ray actor": partial(_grant_s, bare, by_refs),
         "each grant among four contenders: direct": partial(_grant_s, semaphore, directly),
         "each grant among four contenders: .remote()": partial(_grant_s, semaphore, by_refs),
-        "first call of a process: async Ray actor": partial(first_call_s, bare, scheduling_strategy=here),
-        "first call of a process: .remote()": partial(first_call_s, counter, scheduling_strategy=here),
+        "first call with imports: async Ray actor": partial(first_call_s, bare, scheduling_strategy=here),
+        "first call with imports: .remote()": partial(first_call_s, counter, scheduling_strategy=here),
+        "first call with imports: direct": partial(first_call_s, counter, is_direct=True, scheduling_strategy=here),
     }
 
 

@@ -92,12 +92,14 @@ def _together(bare: Any, semaphore: Any, rounds: int) -> list[Row]:
     return found + rows(latencies(ways, rounds=rounds, calls_per_round=1, warm_up=2), base, {in_refs: 1.1})
 
 
-def first_call_s(handle: Any, **options: Any) -> float:
+def first_call_s(handle: Any, *, is_direct: bool = False, **options: Any) -> float:
     """Measure from the handle's way to a new actor, where it imports the package, to the first result."""
 
     class Fresh:
         def call(self, handle: Any) -> None:
-            if handle is not None:
+            if handle is not None and is_direct:
+                handle.increment()
+            elif handle is not None:
                 ray.get(handle.increment.remote())
 
     actor: Any = ray.remote(num_cpus=0, **options)(Fresh)

@@ -252,7 +252,7 @@ def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None
     counter = here.create(Counter).object_id
     here.stop(Role.ACCEPTOR, 0)
     until_s = time.monotonic() + TEST_PATIENCE_S
-    while here.client.tracker.is_led_by(path.leader):
+    while here.client.tracker.leader == path.leader:
         assert time.monotonic() < until_s
         time.sleep(0.01)
     with pytest.raises(CallTimeout, match="no effect"):

@@ -11,13 +11,14 @@ import msgspec
 import pytest
 
 from concoord_ray.client import gateway as gateway_module
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, encode_plain
-from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.messages import Leading, NotLeader, Reply, Request
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
 from tests.client.test_call_tracker import Process, acquire
@@ -95,6 +96,28 @@ def test_a_gateway_without_clients_retires_unless_its_own_node_has_members(
     one.connected(OTHER)
     assert one.has_retired.is_set() is retires
     assert ((OTHER, Serving()) not in sent) is retires
+
+
+def test_a_gateway_opens_a_session_and_the_first_call_follows_the_handshake(sent: Sent) -> None:
+    one, tracker = gateway(), CallTracker(boot(Role.CLIENT), NoDiscovery(), "a test")
+    one.connected(LEADER)
+    one.receive(LEADER, [Leading()])
+    tracker.begin(call := PendingCall(acquire("1")))
+    tracker.connected(Member(Role.REPLICA, LEADER.index + 1, 1))  # A follower on the same node.
+    one.connected(CLIENT)
+    tracker.receive(GATEWAY, [sent[-1][1]])
+    one.receive(CLIENT, [sent[-1][1]])
+    to, opening = sent[-1]
+    assert to == LEADER
+    assert isinstance(opening, Request)
+    one.receive(LEADER, [Reply(0, opening.entry.seq, PLAIN, encode_plain(7))])
+    tracker.receive(GATEWAY, [sent[-1][1]])
+    tracker.connected(LEADER)
+    assert call.entry is not None
+    assert (sent[-1], call.entry.session) == ((LEADER, Request(call.entry)), 7)
+    tracker.receive(LEADER, [NotLeader(None, True)])
+    tracker.connected(LEADER)
+    assert tracker.leader is None, "the gateway is believed only once"
 
 
 def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(sent: Sent) -> None:
