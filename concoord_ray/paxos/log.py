@@ -290,14 +290,23 @@ class Truncation:
         self._stalled.clear()
         self._applied_lately.clear()
 
-    def has_caught_up(self, index: int, view: View) -> bool:
+    @property
+    def recent_slot(self) -> int:
+        """The ``applied_slot`` that this leader had ``_CAUGHT_UP_HEARTBEATS`` heartbeats ago."""
+        return min(self._applied_lately, default=self.applied_slot)
+
+    def has_caught_up(self, index: int, view: View, *, or_is_slow: bool = False) -> bool:
         """Return whether replica ``index`` is in the epoch of ``view``, and at most a few heartbeats behind.
 
-        It must have applied all slots that this leader had applied ``_CAUGHT_UP_HEARTBEATS`` heartbeats ago.
+        The reports of a far replica are always old, so its own word counts too, as long as the reports keep coming.
+        With ``or_is_slow``, it is enough that the replica has come as near as it can under the present load.
         """
         progress = self.progress_of(index)
-        needed = max(self.below, view.first_slot, min(self._applied_lately, default=self.applied_slot))
-        return progress is not None and progress.epoch == view.epoch and progress.applied_slot >= needed
+        if progress is None or progress.epoch != view.epoch:
+            return False
+        answers = self._unanswered.get(index, 0) < _CAUGHT_UP_HEARTBEATS
+        is_near = answers and (progress.keeps_up or (or_is_slow and progress.is_slow))
+        return progress.applied_slot >= max(self.below, view.first_slot, 0 if is_near else self.recent_slot)
 
     def is_away(self, index: int) -> bool:
         """Return whether the replica at an index has left heartbeats unanswered for an election timeout."""

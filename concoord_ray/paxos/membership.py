@@ -146,13 +146,14 @@ class ViewPlanner:
     def _replica_for(self, ordinal: int, view: View, truncation: Truncation) -> int:
         """Return the index of the replica that the next view should have at ``ordinal`` (see ``ordinal_of``).
 
-        For ordinal 2, that is replica 2 until a successor such as replica 102 has caught up.
+        For ordinal 2, that is replica 2 until a successor such as replica 102 has caught up. A successor that is too
+        slow for that gets the place all the same, or a drain would last as long as the load.
         """
         held = view.replica_at(ordinal)
         there = [replica.index for replica in truncation.progress if ordinal_of(replica.index) == ordinal]
         if held is None:
             return max(there, default=ordinal)
-        return max([held, *(index for index in there if truncation.has_caught_up(index, view))])
+        return max([held, *(index for index in there if truncation.has_caught_up(index, view, or_is_slow=True))])
 
     def _wanted_replicas(self, view: View, truncation: Truncation, log_bytes: int) -> tuple[int, ...]:
         """Return the indices of the next view's replicas, or ``view.replicas`` if no wanted replica is reachable."""

@@ -269,6 +269,8 @@ class Heartbeat(_Message, frozen=True, array_like=True, tag=8):
     applied_slot: int = 0
     #: Whether the leader takes long to reach a majority of the acceptors. The followers then measure their own times.
     is_far: bool = False
+    #: The leader's ``applied_slot`` a few heartbeats ago.
+    recent_slot: int = 0
 
 
 class Progress(_Message, frozen=True, array_like=True, tag=11):
@@ -286,6 +288,10 @@ class Progress(_Message, frozen=True, array_like=True, tag=11):
     majority_s: float = math.inf
     #: The share of the time for which the leader's executor should work at most, so that this replica can catch up.
     pace: float = 1.0
+    #: Whether the replica had reached the heartbeat's ``recent_slot`` when that arrived, however long it was under way.
+    keeps_up: bool = False
+    #: Whether the replica still lags although it has used up the pauses that it may ask for.
+    is_slow: bool = False
 
 
 class Behind(_Message, frozen=True, array_like=True, tag=12):

@@ -194,8 +194,8 @@ class Replica:
         #: its link if that was slow while it led. As a follower it then goes on measuring, until the link is quick
         #: again.
         self.is_pausing, self.slow_link = False, ""
-        #: Set by ``serving.catching_up``: whether this follower lags, and the pace that it asks of the leader.
-        self.is_lagging, self.asked_pace = False, 1.0
+        #: Set by ``serving.catching_up``: whether this follower lags, and for ``Progress``, what it does about it.
+        self.is_lagging, self.asked_pace, self.is_slow = False, 1.0, False
         self.truncation = Truncation(me.index, config)
         self._acceptors = frozenset(view.acceptors)
         self.membership = ViewPlanner(me.index, config)
@@ -442,7 +442,9 @@ class Replica:
         self.election.patience.heard(message.ballot, now_s)
         self.election.wait(now_s)
         majority_s = math.inf if self.is_lagging else self.majority_times.quantile_s(0.75, now_s)
-        progress = replace(self.truncation.own_progress(self.view.epoch), majority_s=majority_s, pace=self.asked_pace)
+        own = self.truncation.own_progress(self.view.epoch)
+        keeps_up = own.applied_slot >= message.recent_slot
+        progress = replace(own, majority_s=majority_s, pace=self.asked_pace, keeps_up=keeps_up, is_slow=self.is_slow)
         self.outputs.send.append(Send((source,), progress))
         if (message.is_far or self.slow_link) and not self._quorum_check.round and self.majority_times.is_due(now_s):
             self._quorum_check.begin(self.view, now_s)
@@ -624,6 +626,6 @@ class Replica:
 
     def _send_heartbeat(self, to: tuple[Member, ...]) -> None:
         decided, below = self.learner.next_slot, self.truncation.below
-        applied, is_far = self.truncation.applied_slot, self.majority_times.is_far
-        heartbeat = Heartbeat(self.view.epoch, self.leader.ballot, decided, below, self.time_ns, applied, is_far)
+        of_leader = self.truncation.applied_slot, self.majority_times.is_far, self.truncation.recent_slot
+        heartbeat = Heartbeat(self.view.epoch, self.leader.ballot, decided, below, self.time_ns, *of_leader)
         self.outputs.send.append(Send(to, heartbeat))

@@ -96,4 +96,4 @@ class Lag:
         left_s = allowed_s - self._paused_s
         share = min(_FIRST_SHARE + self._paused_s / allowed_s, _MOST_SHARE, left_s) if left_s > 0 else 0.0
         self._paused_s = max(0.0, self._paused_s + (share - _LASTING_SHARE) * self._config.heartbeat_interval_s)
-        self._replica.asked_pace = 1 - share
+        self._replica.asked_pace, self._replica.is_slow = 1 - share, allowed_s > 0 and left_s < _FIRST_SHARE

@@ -326,7 +326,7 @@ def test_a_follower_that_misses_a_decision_asks_for_it() -> None:
         ahead.receive(replica(0), Decisions(0, slot, (b"%d" % slot,), 0), 0.0)
     behind.receive(replica(0), Decisions(0, 2, (b"2",), 0), 0.0)
     behind.receive(replica(1), Heartbeat(0, ballot(1, 1), 3, 0), 0.0)
-    assert sent(behind.outputs) == [(replica(1), Progress(0, 0, 0)), (replica(1), CatchUp(0, 0))]
+    assert sent(behind.outputs) == [(replica(1), Progress(0, 0, 0, keeps_up=True)), (replica(1), CatchUp(0, 0))]
     ahead.outputs.take()
     ahead.receive(replica(2), CatchUp(0, 0), 0.0)
     for to, message in sent(ahead.outputs):
@@ -491,7 +491,7 @@ def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far
     assert n_rounds == (24 if is_far or slow_link else 0)
     for one.is_lagging, majority_s in ((True, math.inf), (False, 2 / 64 if n_rounds else math.inf)):
         one.receive(replica(1), heartbeat, 9.0)
-        assert sent(one.outputs)[0] == (replica(1), Progress(0, 0, 0, majority_s=majority_s, pace=0.5))
+        assert sent(one.outputs)[0] == (replica(1), Progress(0, 0, 0, majority_s=majority_s, pace=0.5, keeps_up=True))
 
 
 def test_only_a_leader_keeps_the_slowest_pace_that_is_asked_for() -> None:

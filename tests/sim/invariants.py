@@ -38,6 +38,7 @@ from concoord_ray.paxos.messages import (
     Truncated,
     View,
     following_view,
+    ordinal_of,
 )
 from concoord_ray.protocol.commands import FaultRecord, Outcome, decode_refusal
 from concoord_ray.protocol.executor_results import DigestReport
@@ -673,7 +674,7 @@ class OnlySilentReplicasAreRemoved:
     def _check(self, following: View, membership: ViewPlanner, watch: Watch) -> None:
         view = watch.epochs.view(following.epoch - 1)
         assert view is not None, "it is in that epoch"
-        for index in set(view.replicas) - set(following.replicas):
+        for index in set(view.replicas) - {*following.replicas, *map(ordinal_of, following.replicas)}:
             unanswered = self._unanswered[index]
             is_stalled = max(self._stalled[index], self._unknown[index]) >= _STALLED_ELECTIONS * self._least
             if index < membership.size.replicas and unanswered < self._least and not is_stalled:

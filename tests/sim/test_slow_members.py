@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -16,6 +17,7 @@ from concoord_ray.client.session import Ending
 from concoord_ray.config import Config
 from concoord_ray.paxos import election
 from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import decode_batch
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
@@ -102,10 +104,13 @@ class Loaded(FullStack):
 
         self._tcp.distance_s = between
 
-    def add_replica(self) -> Life:
+    def add_replica(self, index: int = 3) -> Life:
+        """Start one more replica on node 3. With the index 102 it is to succeed replica 2."""
         self.replica_hosts[3].restart()
-        self._start_replica(3)
-        self._set_size(Size(3, 4))
+        self.replicas[3] = self.make_replica(3, self._new_member(Role.REPLICA, index))
+        self.resized_slot = sys.maxsize  # Or else the operator stops it as a surplus member.
+        if index == 3:
+            self._set_size(Size(3, 4))
         return self.replicas[3]
 
     def calls_per_s(self, duration_s: float) -> float:
@@ -248,6 +253,21 @@ def test_a_replica_that_is_simply_slow_soon_stops_setting_the_pace(start: Start,
     cluster.world.run(40.0)
     assert cluster.calls_per_s(30.0) > 0.9 / CALL_S
     assert cluster.watch.counts["elections"] == 1
+
+
+def test_a_successor_that_is_simply_slow_takes_its_place_under_load(start: Start) -> None:
+    cluster = saturated(start, 3, 5.0)
+    cluster.call_s[102] = 10 * CALL_S
+    cluster.add_replica(102)
+    assert cluster.world.run(40.0, lambda: 102 in cluster.replicas[0].replica.view.replicas)
+
+
+def test_a_far_follower_that_keeps_up_is_never_said_to_lag(start: Start) -> None:
+    cluster = start()
+    cluster.delay(lambda *nodes: 0.2 * ("1" in nodes))
+    cluster.world.run(2.0)
+    cluster.load(1, think_s=0.02)
+    assert not cluster.world.run(5.0, lambda: bool(cluster.replicas[0].replica.lagging))
 
 
 def test_a_replica_that_lags_does_not_succeed_a_leader_that_dies(start: Start) -> None:
