@@ -37,7 +37,16 @@ import ray
 from concoord_ray.api import import_time_handles
 from concoord_ray.api.actor_compatibility import check_methods, check_options
 from concoord_ray.api.determinism import Determinism, check
-from concoord_ray.api.ensemble import ensembles_in, find_complete, full_name, handle_of, init, linked, name_prefix
+from concoord_ray.api.ensemble import (
+    check_list,
+    ensembles_in,
+    find_complete,
+    full_name,
+    handle_of,
+    init,
+    linked,
+    name_prefix,
+)
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
 from concoord_ray.caller.reference_counting import CountedReference
@@ -167,6 +176,10 @@ class ReplicatedClass(Generic[P, H_co]):
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
         given = resolved(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given), is_family)
+        if is_family and stand_in() is None and not is_forked():
+            if not ray.is_initialized() and find_connection(ensembles[0]) is None:
+                ray.init()  # The cluster that this connects to may have the family.
+            check_list(creation.name or "", ensembles)
         handle = self._spread(creation, texts) if connection is None else self._create_in(connection, creation, texts)
         if (module := import_time_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
@@ -187,8 +200,6 @@ class ReplicatedClass(Generic[P, H_co]):
         Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
         ensemble that is in both, and before it can call a key.
         """
-        if not ray.is_initialized() and find_connection(creation.ensembles[0]) is None:
-            ray.init()  # The cluster that this connects to may have the family.
         if (found := find_complete(creation.name or "", creation.ensembles)) is not None:
             return self._create_in(connection_to(found), creation, texts)
         shards: Any = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]

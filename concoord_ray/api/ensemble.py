@@ -37,7 +37,7 @@ from concoord_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.cluster.members import build, check_disks, destroy
 from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, switch, variable_of, with_environment
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.handover import desired_state
 from concoord_ray.handover.controller import first_run
 from concoord_ray.handover.driver_exit import watch_exit
@@ -57,6 +57,7 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     Resume,
 )
+from concoord_ray.protocol.families import other_list
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.reports import (
@@ -73,6 +74,9 @@ from concoord_ray.runtime.methods import OnClass, method_flags
 from concoord_ray.runtime.typed import Family, Typed
 
 logger = logging.getLogger(__name__)
+
+#: How long ``keyed`` waits for a recovered ensemble to say whether it still has its shard.
+_LOOK_FOR_SHARD_S = 2.0
 
 T = TypeVar("T")
 
@@ -658,9 +662,36 @@ def find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
         connection, info = ask_any(ensembles, Lookup(name))
     except (ConfigurationError, NoSuchObject):
         return None
-    plans = zip(() if is_forked() else map(_find_plan, info.ensembles), info.shards, strict=False)
-    is_complete = info.shards and all(plan is None or are_related(plan.ensemble, shard[0]) for plan, shard in plans)
+    is_complete = info.shards and (is_forked() or not any(map(_is_lost, info.ensembles, info.shards)))
     return connection.plan.name if is_complete or info.ensembles != ensembles else None
+
+
+def _is_lost(name: str, shard: tuple[str, int]) -> bool:
+    """Return whether the ensemble ``name`` is known to have been made anew, or recovered without this shard."""
+    plan = _find_plan(name)
+    if plan is None or plan.ensemble == shard[0]:
+        return False
+    try:
+        ask(name, Lookup("", shard[1]), timeout_s=_LOOK_FOR_SHARD_S)
+    except ConcoordError as error:  # An ensemble that does not answer must stop only its own keys.
+        return isinstance(error, NoSuchObject)
+    return not are_related(plan.ensemble, shard[0])
+
+
+def check_list(name: str, ensembles: tuple[str, ...]) -> None:
+    """Raise ConfigurationError if a family with this name has another list, which overlaps with ``ensembles``.
+
+    An ensemble that has lost its state cannot refuse that itself. So the GCS notes which others to ask.
+    """
+    ours, spreads = set(ensembles), gcs.find_spreads(name)
+    for spread in [each for each in spreads if each & ours and each != ours]:
+        for other in filter(_find_plan, sorted(spread, key=lambda each: each not in ours)):
+            with contextlib.suppress(NoSuchObject):
+                if (info := ask(other, Lookup(name))[1]).shards and set(info.ensembles) == spread:
+                    raise other_list(name, info.ensembles, ensembles if len(ours) > 1 else ())
+        gcs.mark_spread(name, spread, is_spread=False)
+    if len(ours) > 1 and ours not in spreads:
+        gcs.mark_spread(name, ours, is_spread=True)
 
 
 def linked(family: ObjectInfo) -> ObjectInfo:

@@ -95,7 +95,7 @@ class EnsembleConnection:
         description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
         description += cluster_label(plan) if plan.config.archive else ""
         node_id = inherited_node_id or _node_id()
-        self.node_id = node_id
+        self.node_id, self._known = node_id, known
         self.client = Client(
             boot,
             discovery,
@@ -118,6 +118,11 @@ class EnsembleConnection:
         self._gateway: tuple[Member | None, Any] = None, None
         if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.
             self._start_gateway()
+
+    @property
+    def directory(self) -> Directory:
+        """The members' addresses, also before the client's thread has begun to use them."""
+        return self.client.directory if self.client.directory.members else self._known
 
     def is_usable(self) -> bool:
         """Return whether this connection can still carry calls."""
@@ -445,7 +450,7 @@ def _attach_for_child() -> None:
     runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
     for name in () if runs_program or _stand_ins or is_forked() or not ray_worker_id() else handled.copy():
         try:
-            if (found := find_connection(name)) is not None and not found.client.directory.members:
+            if (found := find_connection(name)) is not None and not found.directory.members:
                 found.client.wait_until_open(found.plan.config.quorum_timeout_s)
         except ConcoordError as error:
             logger.warning("a forked child will not reach %r: %s", name, error)
@@ -456,7 +461,7 @@ def _forget_in_child() -> None:
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
     for name, connection in _connections.items():
-        _inherited[name] = (connection.plan, connection.client.directory, connection.node_id)
+        _inherited[name] = (connection.plan, connection.directory, connection.node_id)
         _parents.append(connection)
         for descriptor in connection.client.descriptors():
             with contextlib.suppress(OSError):

@@ -525,6 +525,20 @@ def set_losses(losses: list[str]) -> None:
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
 
 
+def find_spreads(family: str) -> list[set[str]]:
+    """Return each set of ensembles over which a family with this name may have been spread."""
+    return [set(key.rpartition(":")[2].split(",")) for key in records().keys(f"family:{family!r}:")]
+
+
+def mark_spread(family: str, ensembles: set[str], *, is_spread: bool) -> None:
+    """Add a set to ``find_spreads``, or remove it."""
+    key = f"family:{family!r}:{','.join(sorted(ensembles))}"
+    if is_spread:
+        records().put(key, b"1", overwrite=True)
+    else:
+        records().delete(key)
+
+
 def find_job_default(job_id: str) -> str | None:
     """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
     found = records().get(f"default:{job_id}")

@@ -39,7 +39,7 @@ from concoord_ray.protocol.commands import (
     Upgrade,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
-from concoord_ray.protocol.families import split_name
+from concoord_ray.protocol.families import other_list, split_name
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.store.groups import Record, object_id_of
 from concoord_ray.store.object_table import no_such_id, raised, refuse, value
@@ -257,13 +257,7 @@ class Lifecycle:
         if existing.is_closed:
             return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
         if existing.ensembles != command.ensembles:
-            theirs, ours = (list(each.ensembles) or "one ensemble" for each in (existing, command))
-            text = (
-                f"The family {command.name!r} was created for {theirs}, and is asked for with {ours}. Its list of "
-                f"ensembles cannot be changed, since a key would then have two objects. Give the same ensemble=, in "
-                f"the same order, or use another name."
-            )
-            return refuse(ConfigurationError(text))
+            return refuse(other_list(command.name, existing.ensembles, command.ensembles))
         if not command.get_if_exists:
             text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
             return refuse(ObjectExists(text))

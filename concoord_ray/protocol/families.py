@@ -11,6 +11,8 @@ import re
 import zlib
 from typing import Any
 
+from concoord_ray.errors import ConfigurationError
+
 #: The id of a family and the text of one of its keys. Unlike an id, it stays valid while the key has no object.
 FamilyKey = tuple[int, str]
 
@@ -51,3 +53,13 @@ def split_name(name: str) -> tuple[str, str]:
     """Return the family's name and the key text in a name. Both are empty if no key can have that name."""
     match = _KEYED_NAME.fullmatch(name)
     return ("", "") if match is None else (match[1], match[2])
+
+
+def other_list(name: str | None, created: tuple[str, ...], asked: tuple[str, ...]) -> ConfigurationError:
+    """Return the error for a family that is asked for with another list of ensembles. Empty means one ensemble."""
+    theirs, ours = (list(each) or "one ensemble" for each in (created, asked))
+    return ConfigurationError(
+        f"The family {name!r} was created for {theirs}, and is asked for with {ours}. Its list of ensembles cannot be "
+        f"changed, since a key would then have two objects. Give the same ensemble=, in the same order, or use another "
+        f"name."
+    )

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+from multiprocessing import get_context
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray.caller.ensemble_connection import connections
+from concoord_ray.client.client import Client
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import kill, leader, paused
@@ -82,18 +86,29 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
     def in_new_process(family: Any) -> tuple[int, set[str]]:
         return (family or counters())[0].increment(), {each.plan.name for each in connections()} & {"one", "two"}
 
+    @ray.remote(max_calls=1)
+    def in_a_fork(family: Any) -> Any:
+        with patch.object(Client, "wait_until_open") as wait, get_context("fork").Pool(1) as pool:
+            assert not wait.called
+            return pool.apply_async(methodcaller("getvalue"), (family[0],)).get(60)
+
     first, _ = (own_ensemble(name, acceptors=1, replicas=1).status() for name in ("one", "two"))
+    concoord.backup(tmp_path / "before", "two")
     family = counters()
     assert ray.get(family.configure.remote(0)) is None
     with paused((*first.replicas, *first.acceptors, *first.registries)):
         assert ray.get(in_new_process.remote(family)) == (1, {"two"})
-        assert ray.get(in_new_process.remote(None))[0] == 2
+        assert ray.get(in_new_process.remote(None))[0] == ray.get(in_a_fork.remote(family)) == 2
 
     concoord.backup(tmp_path / "backup", "two")
     for name, to in (("all[0]", None), ("all", "copy")):
         with pytest.raises(concoord.ConfigurationError, match="belongs in 'two'"):
             concoord.restore(name, to=to, source=tmp_path / "backup", ensemble="one")
+    concoord.recover("two", source=tmp_path / "before", force=True)
+    assert ray.get(in_new_process.remote(None))[0] == 1
     concoord.shutdown("two")
     own_ensemble("two", acceptors=1, replicas=1)
+    with pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
+        concoord.Counter.options(name="all", ensemble="two").keyed()
     concoord.restore("all", source=tmp_path / "backup", ensemble="two")
     assert concoord.get("all", ensemble="one")[0].getvalue() == 2  # type: ignore[index]
