@@ -416,7 +416,7 @@ def _arriving(data: bytes, parts: tuple[Any, ...]) -> Any:
     return _Opener().load(data, parts)
 
 
-@stored("payload_of")
+@stored("carried")
 def _payload(data: bytes, parts: tuple[Any, ...]) -> Any:
     return _Opener().payload_of(data, parts)
 

@@ -267,6 +267,12 @@ def test_every_shipped_class_has_a_tag() -> None:
         assert {getattr(package, name) for name in names.__all__} <= found
 
 
+def test_no_tag_of_a_release_is_gone() -> None:
+    """Golden files do not have them all. Add new tags to the list at a release."""
+    for tag in (FOLDER / "tags.txt").read_text(encoding="utf-8").splitlines():
+        assert callable(tags.tagged(tag, 1))
+
+
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:
     """``protocol.tags`` says what to do. A new tag or version is recorded when golden files are next written."""
     recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8"))
