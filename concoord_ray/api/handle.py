@@ -229,7 +229,8 @@ class Method(Generic[P, R]):
         """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
 
         Outside of an event loop, this method first waits briefly for the reply, because a ref that already has its
-        value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something.
+        value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something; in a process's first call,
+        40 ms more.
 
         A call that acquires something, such as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef
         is gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before

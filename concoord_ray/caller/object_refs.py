@@ -54,6 +54,8 @@ _WAIT_FOR_REPLY_S = 0.003
 #: An acquire waits longer, since its caller can do little without the grant. The detour through the gateway takes only
 #: about a tenth of this time.
 _WAIT_FOR_GRANT_S = 0.02
+#: A call also waits this long for its session. A process's first use of the gateway would take about as long.
+_WAIT_FOR_SESSION_S = 0.04
 #: A result of this size or larger goes into the object store. The limit is Ray's own default for the results of tasks.
 _LARGE_BYTES = 100 << 10
 
@@ -81,6 +83,7 @@ def start_for_ref(
     client = connection.client
     window = client.windows[call.flags & PARKS]
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
+    wait_s += _WAIT_FOR_SESSION_S if client.tracker.session_id is None else 0.0
     needs_gateway = _method_of(call) in connection.needs_gateway
 
     def finished() -> None:

@@ -238,6 +238,9 @@ class Listening:
 class Tcp:
     """The network that all processes share. ``routes`` says which hosts reach each other."""
 
+    #: Returns the time that data need from one host to another, beyond the random delay.
+    distance_s: Callable[[str, str], float] = staticmethod(lambda *_: 0.0)
+
     def __init__(
         self,
         scheduler: Scheduler,
@@ -252,8 +255,6 @@ class Tcp:
         self.trace = trace
         self.profile = profile
         self.window_bytes = window_bytes
-        #: Returns the time that data need from one host to another, beyond the random delay.
-        self.distance_s: Callable[[str, str], float] = lambda *_: 0.0
         self.rng = scheduler.stream("tcp")
         self.routes = Routes(lambda: scheduler.now_ns, self._routes_changed)
         self.listening: dict[_Address, Listening] = {}

@@ -12,12 +12,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.session import Ending
 from concoord_ray.config import Config
 from concoord_ray.paxos import election
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Role
+from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import decode_batch
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
@@ -34,6 +35,7 @@ from tests.sim.process import Process
 from tests.sim.register import Register
 from tests.sim.run import report, run
 from tests.sim.scenario import Kind, draw
+from tests.sim.tcp import Tcp
 
 pytestmark = pytest.mark.slow
 
@@ -299,3 +301,19 @@ def test_skipping_ahead_and_making_way_at_every_chance_keep_all_invariants(
         counts += outcome.counts
     assert counts["hand-overs"]
     assert counts["snapshots within the log"]
+
+
+def test_clients_that_reach_their_gateway_long_before_the_leader_keep_all_invariants(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def connected(tracker: CallTracker, member: Member) -> None:
+        believed.append(member == tracker._gateways_leader)
+        real(tracker, member)
+
+    real, believed = CallTracker.connected, list[bool]()
+    monkeypatch.setattr(CallTracker, "connected", connected)
+    monkeypatch.setattr(Tcp, "distance_s", lambda _, *hosts: 0.03 * ({h[:6] for h in hosts} == {"client", "replic"}))
+    for seed in [each for each in range(20) if draw(each, Kind.FULL).has_gateway][:4]:
+        outcome = run(seed, Kind.FULL)
+        assert not outcome.failure, report(outcome)
+    assert any(believed)
