@@ -487,9 +487,9 @@ def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far
         for to, each in sent(one.outputs):
             if isinstance(each, Ping):
                 n_rounds += to == acceptor(0)
-                one.receive(to, Pong(0, ballot(1, 1), each.nonce, 0), beat / 8 + (to.index + 1) / 64)
+                one.receive(to, Pong(0, ballot(1, 1), each.nonce, 0), beat / 8 + (to.index + 1) / 64 + beat / 4096)
     assert n_rounds == (24 if is_far or slow_link else 0)
-    for one.is_lagging, majority_s in ((True, math.inf), (False, 2 / 64 if n_rounds else math.inf)):
+    for one.is_lagging, majority_s in ((True, math.inf), (False, 2 / 64 + 54 / 4096 if n_rounds else math.inf)):
         one.receive(replica(1), heartbeat, 9.0)
         assert sent(one.outputs)[0] == (replica(1), Progress(0, 0, 0, majority_s=majority_s, pace=0.5, keeps_up=True))
 

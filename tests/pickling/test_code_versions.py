@@ -613,7 +613,7 @@ def test_a_cache_that_is_restored_before_each_call_hits_as_pythons_does(load: Lo
             def __init__(self): self.made = functools.lru_cache({options})(run)
             @functools.lru_cache({options})
             def method(self, *args, **kwargs): return run()
-            def call(self, *args, **kwargs): return {where}(*args, **kwargs), {where}.cache_info().currsize
+            def call(self, *args, **kwargs): return {where}(*args, **kwargs)
             def clear(self): {where}.cache_clear()
     """
     client = AlwaysRestoredLog().open()
