@@ -438,7 +438,7 @@ def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fa
     if ending == "resume":
         client.ask(Resume(blamed))
     else:
-        client.upgrade(workers, Fixed)
+        client.upgrade(workers, Fixed, force=True)
     totals = [ask(client, workers, key, "add", 0) for key in range(3)]
     assert ([total % 99 for total in totals], log.quarantined()) == ([1, 2, 1], set())  # Fixed adds 100 for each 1.
 

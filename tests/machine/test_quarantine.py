@@ -292,7 +292,7 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     client.call(lock, "release")
     assert (client.upgrade(bad, Worker), log.quarantined()) == (1, {lock, bad})
     assert isinstance(error(client.ask(upgrading(bad, Fixed, lambda _: 1 / 0))), ZeroDivisionError)
-    assert (client.upgrade(bad, Fixed, in_cents), log.quarantined()) == (2, set())
+    assert (client.upgrade(bad, Fixed, in_cents, force=True), log.quarantined()) == (2, set())
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
@@ -392,7 +392,7 @@ def test_an_upgrade_is_refused_if_a_kept_upgrade_would_replace_it(log: JudgedLog
     client.upgrade(bad, Other)
     log.replay_with_fault(bad, slot)
     with pytest.raises(CannotExecute, match="resume the object before"):
-        client.upgrade(bad, Fixed)
+        client.upgrade(bad, Fixed, force=True)
 
 
 def test_a_migration_starts_a_timer_in_an_object_that_cannot_be_loaded(
