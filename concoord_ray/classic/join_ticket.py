@@ -219,7 +219,7 @@ class Endpoint(Handler):
         connection.close()
 
     @override
-    def closed(self, connection: Connection, error: Exception | None) -> None:
+    def closed(self, connection: Connection) -> None:
         pass
 
     def _answer(self) -> _TicketReply:

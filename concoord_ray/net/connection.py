@@ -105,10 +105,6 @@ _SEND_WINDOW_BYTES = 16 << 20
 _MAX_SEND_BUFFER_BYTES = 256 << 20
 
 
-class SlowPeer(ConcoordError):
-    """The peer read too slowly and the send buffer overflowed; the connection was cut. Redialing is safe."""
-
-
 class Handler(Protocol):
     """The callbacks that receive a connection's events. They run on the event loop, and must not block."""
 
@@ -118,8 +114,8 @@ class Handler(Protocol):
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
         """Handle the payloads that one read completed, in order."""
 
-    def closed(self, connection: Connection, error: Exception | None) -> None:
-        """Note the end of a connection. ``error`` is None if one of the two sides closed it normally."""
+    def closed(self, connection: Connection) -> None:
+        """Note the end of a connection, whichever side has ended it, and for whatever reason."""
 
 
 class SendPosition(NamedTuple):
@@ -138,7 +134,7 @@ class Connection(asyncio.Protocol):
     """A connection to an authenticated peer. Made by listeners and dialers, used by handlers."""
 
     __slots__ = (
-        "_close_timer", "_closing", "_coalescer", "_error", "_gone", "_handler", "_loop",
+        "_close_timer", "_closing", "_coalescer", "_gone", "_handler", "_loop",
         "_max_frame_bytes", "_outgoing", "_parser", "_queue_limit_bytes", "_queued_bytes",
         "_room_wanted", "_transport", "_urgent", "_urgent_bytes", "_waiting", "_whole_bytes", "_writing_paused",
         "_written_bytes", "dialed", "peer",
@@ -175,7 +171,6 @@ class Connection(asyncio.Protocol):
         self._waiting = False  # for the flush at the end of the turn
         self._writing_paused = False
         self._closing = False
-        self._error: Exception | None = None
         self._close_timer: asyncio.TimerHandle | None = None
         self._room_wanted: Callable[[], None] | None = None
 
@@ -225,8 +220,8 @@ class Connection(asyncio.Protocol):
         """Call ``Handler.opened``. Then handle ``data``, the bytes that followed the handshake in its last read."""
         try:
             self._handler.opened(self)
-        except Exception as error:
-            self._handler_failed("opened", error)
+        except Exception:
+            self._cut("the handler failed in opened()", is_bug=True)
         if data:
             self.data_received(data)
 
@@ -245,7 +240,7 @@ class Connection(asyncio.Protocol):
         if self._closing:
             return False
         if self._queued_bytes > self._queue_limit_bytes:
-            self._overflow()
+            self._cut(f"the peer reads too slowly, and {self.send_buffer_bytes} bytes wait")
             return False
         if length > _PIECE_BYTES or isinstance(payload, Attached):
             parts = list(cut(payload, _PIECE_BYTES))
@@ -303,8 +298,7 @@ class Connection(asyncio.Protocol):
         try:
             payloads = self._parser.feed(data)
         except ProtocolViolation as error:
-            logger.warning("%r: %s", self, error)
-            self._cut(error)
+            self._cut(str(error))
             return
         if not payloads:
             return
@@ -312,8 +306,8 @@ class Connection(asyncio.Protocol):
         was_armed, coalescer.armed = coalescer.armed, True
         try:
             self._handler.received(self, payloads)
-        except Exception as error:
-            self._handler_failed("received", error)
+        except Exception:
+            self._cut("the handler failed in received()", is_bug=True)
         finally:
             coalescer.armed = was_armed
         if coalescer.waiting:
@@ -339,7 +333,7 @@ class Connection(asyncio.Protocol):
         self._transport.abort()  # else Python 3.10 keeps a TLS transport that the peer closed as open
         self._drop_queue()
         try:
-            self._handler.closed(self, self._error or exc)
+            self._handler.closed(self)
         except Exception:
             logger.exception("%r: the handler failed in closed()", self)
         self._gone(self)
@@ -387,22 +381,9 @@ class Connection(asyncio.Protocol):
             "sent. Pass less data in one call, or start the ensemble with a larger max_frame_bytes."
         )
 
-    def _overflow(self) -> None:
-        error = SlowPeer(
-            f"{self.peer} reads too slowly: {self.send_buffer_bytes} bytes wait, and at most "
-            f"{_MAX_SEND_BUFFER_BYTES} may. The connection was cut; redialing is safe."
-        )
-        logger.warning("%r: %s", self, error)
-        self._cut(error)
-
-    def _handler_failed(self, where: str, error: Exception) -> None:
-        logger.error("%r: the handler failed in %s(); closing", self, where, exc_info=error)
-        self._cut(error)
-
-    def _cut(self, error: Exception) -> None:
-        """Close at once, without sending what is queued."""
-        if self._error is None:
-            self._error = error
+    def _cut(self, why: str, *, is_bug: bool = False) -> None:
+        """Log ``why``, with the traceback if it is a bug. Then close at once, without sending what is queued."""
+        logger.log(logging.ERROR if is_bug else logging.WARNING, "%r is cut: %s", self, why, exc_info=is_bug)
         self._closing = True
         self._drop_queue()
         self._transport.abort()

@@ -386,7 +386,7 @@ class Peers(Handler):
         self._handler.received_from_peer(connection.peer.member, payloads)
 
     @override
-    def closed(self, connection: Connection, error: Exception | None) -> None:
+    def closed(self, connection: Connection) -> None:
         if connection in self._dismissed:
             self._dismissed.discard(connection)
         else:

@@ -57,7 +57,7 @@ class Recorder:
         self.echo = echo
         self.connections: list[Connection] = []
         self.reads: list[list[bytes]] = []
-        self.ended: list[tuple[Connection, Exception | None]] = []
+        self.ended: list[Connection] = []
 
     @property
     def payloads(self) -> list[bytes]:
@@ -73,8 +73,8 @@ class Recorder:
             for payload in payloads:
                 connection.send(payload)
 
-    def closed(self, connection: Connection, error: Exception | None) -> None:
-        self.ended.append((connection, error))
+    def closed(self, connection: Connection) -> None:
+        self.ended.append(connection)
 
 
 class FakeTransport(asyncio.Transport):

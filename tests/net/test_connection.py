@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.errors import FrameTooLarge, ProtocolViolation
+from concoord_ray.errors import FrameTooLarge
 from concoord_ray.net import connection
-from concoord_ray.net.connection import Connection, SlowPeer
+from concoord_ray.net.connection import Connection
 from concoord_ray.net.frames import frame
 from tests.net.ends import Bench, Recorder, turn, until
 
@@ -148,7 +148,7 @@ async def test_senders_have_room_again_once_the_buffer_is_written(monkeypatch: p
 
 @pytest.mark.parametrize("transport_bytes", [0, 60])
 async def test_a_peer_that_reads_too_slowly_is_disconnected(
-    monkeypatch: pytest.MonkeyPatch, transport_bytes: int
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, transport_bytes: int
 ) -> None:
     monkeypatch.setattr(connection, "_MAX_SEND_BUFFER_BYTES", 100)
     recorder = Recorder()
@@ -163,9 +163,8 @@ async def test_a_peer_that_reads_too_slowly_is_disconnected(
     assert bench.transport.calls == ["abort"]
     assert not bench.connection.send(b"more")
     bench.connection.connection_lost(None)
-    ((_, error),) = recorder.ended
-    assert isinstance(error, SlowPeer)
-    assert "reads too slowly" in str(error)
+    assert recorder.ended == [bench.connection]
+    assert "reads too slowly" in caplog.text
     assert bench.transport.writes == []
 
 
@@ -182,7 +181,7 @@ async def test_close_sends_queued_frames_and_refuses_new_ones() -> None:
     bench.connection.data_received(frame(b"too late"))
     assert recorder.reads == []
     bench.connection.connection_lost(None)
-    assert recorder.ended == [(bench.connection, None)]
+    assert recorder.ended == [bench.connection]
     assert bench.gone == [bench.connection]
 
 
@@ -194,7 +193,7 @@ async def test_a_close_that_takes_too_long_aborts_the_connection(monkeypatch: py
     assert bench.transport.calls == ["close", "abort"]
 
 
-async def test_garbage_after_the_handshake_aborts_the_connection() -> None:
+async def test_garbage_after_the_handshake_aborts_the_connection(caplog: pytest.LogCaptureFixture) -> None:
     recorder = Recorder()
     bench = Bench(recorder)
     bench.connection.data_received(b"\xff" * 8)
@@ -202,7 +201,7 @@ async def test_garbage_after_the_handshake_aborts_the_connection() -> None:
     bench.connection.data_received(frame(b"ignored"))
     bench.connection.connection_lost(None)
     assert recorder.reads == []
-    assert isinstance(recorder.ended[0][1], ProtocolViolation)
+    assert "first bytes ffffffff" in caplog.text
 
 
 class Faulty(Recorder):
@@ -220,8 +219,8 @@ class Faulty(Recorder):
         super().received(connection, payloads)
         self._fail("received")
 
-    def closed(self, connection: Connection, error: Exception | None) -> None:
-        super().closed(connection, error)
+    def closed(self, connection: Connection) -> None:
+        super().closed(connection)
         self._fail("closed")
 
     def _fail(self, where: str) -> None:
@@ -237,7 +236,7 @@ async def test_a_failing_handler_is_logged_and_closed_once(where: str, caplog: p
     bench.connection.connection_lost(None)
     assert len(handler.ended) == 1
     assert bench.gone == [bench.connection]
-    assert isinstance(handler.ended[0][1], type(None) if where == "closed" else LookupError)
+    assert f"LookupError: {where}" in caplog.text
     assert f"the handler failed in {where}()" in caplog.text
 
 

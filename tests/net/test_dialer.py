@@ -48,14 +48,16 @@ async def test_a_paused_reader_holds_its_sender_back_and_loses_nothing() -> None
         assert sender.send_buffer_bytes == 0
 
 
-async def test_a_reader_that_never_resumes_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reader_that_never_resumes_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(connection, "_MAX_SEND_BUFFER_BYTES", 1 << 20)
     async with Pair() as pair:
         pair.server.connections[0]._transport.pause_reading()
         sender = pair.client.connections[0]
         await until(lambda: not sender.send(b"p" * (1 << 18)))
         await until(lambda: bool(pair.client.ended))
-        assert "reads too slowly" in str(pair.client.ended[0][1])
+        assert "reads too slowly" in caplog.text
 
 
 async def test_a_lost_connection_is_dialed_again() -> None:

@@ -189,7 +189,7 @@ async def test_close_ends_all_connections() -> None:
         await until(lambda: len(pair.listener._handshakes) == 1)
         await pair.listener.close()
         await stranger.hear_end()
-        assert [error for _, error in pair.server.ended] == [None]
+        assert len(pair.server.ended) == 1
         await until(lambda: len(pair.client.ended) == 1)
 
 

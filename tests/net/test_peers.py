@@ -60,9 +60,9 @@ def test_connections_of_clients_are_limited_and_those_of_members_are_not() -> No
     assert [line.is_closed for line in lines] == [False, False, True]
     peers.opened(Line(Role.REPLICA, 4))
     assert [member.incarnation for member in handler.linked] == [1, 2, 4]
-    peers.closed(lines[2], None)
+    peers.closed(lines[2])
     assert len(handler.linked) == 3
-    peers.closed(lines[0], None)
+    peers.closed(lines[0])
     again = Line(Role.CLIENT, 5)
     peers.opened(again)
     assert not again.is_closed
@@ -77,7 +77,7 @@ def test_dialed_peers_are_never_refused() -> None:
         peers.opened(line)
     assert len(handler.linked) == 3
     for line in lines:
-        peers.closed(line, None)
+        peers.closed(line)
     assert peers._clients == 0
 
 
@@ -119,10 +119,10 @@ def test_a_peer_that_dials_again_replaces_its_earlier_connection() -> None:
     assert handler.told == [("opened", member), ("closed", member), ("opened", member)]
     peers.send(member, b"word")
     assert (old.sent, new.sent) == ([], [b"word"])
-    peers.closed(old, None)
+    peers.closed(old)
     assert peers.is_connected(member)
     assert len(handler.told) == 3
-    peers.closed(new, None)
+    peers.closed(new)
     assert not peers.is_connected(member)
     assert handler.told[3:] == [("closed", member)]
     peers.opened(Line(Role.CLIENT, 2))
@@ -137,8 +137,8 @@ def test_a_late_connection_of_a_peer_is_replaced_by_its_next_one() -> None:
         peers.opened(line)
     assert current.is_closed
     peers.opened(again)
-    peers.closed(current, None)
-    peers.closed(late, None)
+    peers.closed(current)
+    peers.closed(late)
     peers.send(again.peer.member, b"word")
     assert again.sent == [b"word"]
 
@@ -152,6 +152,6 @@ def test_two_members_that_dial_each_other_keep_both_connections() -> None:
     assert [line.is_closed for line in (theirs, ours, again)] == [True, False, False]
     peers.send(ours.peer.member, b"word")
     assert ours.sent == [b"word"]
-    peers.closed(ours, None)
+    peers.closed(ours)
     peers.send(ours.peer.member, b"other")
     assert again.sent == [b"other"]

@@ -64,7 +64,7 @@ async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
         assert handshake.channel_binding(connection._transport)
         dialer.close()
         await dialer.wait_closed()
-        assert client.ended == [(connection, None)]
+        assert client.ended == [connection]
 
 
 async def test_every_tls_connection_has_its_own_binding(contexts: Contexts) -> None:

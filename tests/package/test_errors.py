@@ -14,7 +14,6 @@ from concoord_ray.errors import ConcoordError
 INSIDE = {
     "StorageBusy": "A role goes around the directory or tries again (storage.places, actors), a retirement logs it.",
     "HandshakeFailed": "A connection; it is logged, and tried again.",
-    "SlowPeer": "A connection.",
     "_NotReady": "fetch_ticket, which asks again.",
     "TLSFailed": "A connection.",
     "OtherFormat": "The search for data on the disks, which reports it as a refusal to start.",
