@@ -30,19 +30,18 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from itertools import chain, islice
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType
 from typing import Any
 
 import cloudpickle
 from typing_extensions import override
 
-from concoord_ray.pickling import random_generators
 from concoord_ray.pickling.array_digests import READERS, SAMPLE_READERS, Items, counts_as
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.code_versions import goes_by_value, name_of
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.limits import is_out_of_memory, or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
 #: The fixed cost of reading items of an array, however few, in units of the budget.
@@ -75,16 +74,8 @@ class _ContentWalk(Walk):
     def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
         """Return the values that an object consists of, except for a container's items. Raises as pickle would."""
         cls = type(value)
-        if issubclass(cls, type):
-            return [type_name(value)]
-        if issubclass(cls, FunctionType):
-            return [value.__module__, value.__qualname__]
-        if issubclass(cls, ModuleType):
-            return [value.__name__]
-        if issubclass(cls, enum.Enum):
-            return [value._name_ or value._value_]
-        if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
-            return [place]
+        if (name := self._by_name(value)) is not None:
+            return name
         if identity(cls) not in self._readers:
             self._readers[identity(cls)] = _reader_of(counts_as(cls), self._readers_by_name)
         if (read := self._readers[identity(cls)]) is not None:
@@ -209,12 +200,12 @@ class Sampler(_ContentWalk):
         # A window that would reach over an end is moved there, so that the first and last items are seen as often.
         start = size if self._looks_at_ends else spread(self._seed, len(self.tokens), size + count) - count
         start = max(0, min(start, size - count))
-        used = self.add(_or_nothing(cut, start, start + count), budget) if budget > 1 else 1
+        used = self.add(or_nothing(cut, start, start + count), budget) if budget > 1 else 1
         return min(budget, max(used + _CUT_COST, math.ceil(count / per_unit)))
 
     @override
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
-        return _or_nothing(self.contents, value, kind) if budget else []
+        return or_nothing(self.contents, value, kind) if budget else []
 
     @override
     def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
@@ -263,11 +254,11 @@ class ResultHasher(Sampler):
         if type(value) in PLAIN_TYPES:
             return _encoded(value)
         if type(value) is Items:
-            return self.hashed([value.size, _or_nothing(value.cut, 0, value.size)], depth)
+            return self.hashed([value.size, or_nothing(value.cut, 0, value.size)], depth)
         at = identity(value), depth
         if at not in self._hashes:
             kind = self._kind(type(value))
-            parts = _or_nothing(self._parts, value, kind, depth + 1) if depth < _RESULT_DEPTH else []
+            parts = or_nothing(self._parts, value, kind, depth + 1) if depth < _RESULT_DEPTH else []
             self._hashes[at] = value, b"%b%d" % (kind.token, zlib.crc32(_encoded(parts)))
         return self._hashes[at][1]
 
@@ -373,15 +364,6 @@ def _last_items(base: str, value: Any) -> list[Any] | None:
     return list(islice(newest_first, _LAST_ITEMS))
 
 
-def _or_nothing(read: Callable[..., Any], *arguments: Any) -> Any:
-    try:
-        return read(*arguments)
-    except BaseException as error:  # User code may raise anything.
-        if is_out_of_memory(error):
-            raise
-        return []
-
-
 def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None, bytes | None]:
     """Return a hash of a whole value, however large, and those that releases 0.1.0 and 0.2.0 gave it, if they differ.
 
@@ -391,8 +373,8 @@ def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None, byt
     found = walk.hashed([value])
     if walk.is_as_before:
         return found, None, None
-    first = _or_nothing(lambda: WholeWalk(instead).hashed([value]))  # If that release refused it, no key has its hash.
-    second = walk.has_left_out and _or_nothing(lambda: _hash([ExactWalk(instead).hashed([value])]))
+    first = or_nothing(lambda: WholeWalk(instead).hashed([value]))  # If that release refused it, no key has its hash.
+    second = walk.has_left_out and or_nothing(lambda: _hash([ExactWalk(instead).hashed([value])]))
     return _hash([found]), first or None, second or None  # Hashed again, so that it equals no hash of 0.1.0.
 
 
@@ -446,7 +428,7 @@ class ExactWalk(_ContentWalk, WholeWalk):
         compute = getattr(getattr(type(value), name, None), "func", None)
         if compute is None:  # The hash that attrs stores.
             return True
-        return self.hashed([stored]) == self.hashed(_or_nothing(lambda: [compute(copy.copy(value))]))
+        return self.hashed([stored]) == self.hashed(or_nothing(lambda: [compute(copy.copy(value))]))
 
 
 class _EqualWalk(ExactWalk):

@@ -23,7 +23,7 @@ from typing_extensions import override
 
 from concoord_ray.pickling import random_generators
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.limits import is_out_of_memory, or_nothing
 from concoord_ray.runtime.safe_repr import identity, type_name
 
 #: The number of characters of a text that cost one unit of the budget.
@@ -259,34 +259,38 @@ class Walk:
 
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
         """Return the state that a snapshot would save of an object, except for the items of a container."""
+        return or_nothing(self._read, value, kind, budget)
+
+    def _by_name(self, value: Any) -> list[Any] | None:
+        """Return the name of a value that counts by its name, such as a class or a shared generator, or else None."""
         cls = type(value)
-        try:
-            if issubclass(cls, type):
-                return [type_name(value)]
-            if issubclass(cls, FunctionType):
-                return [value.__module__, value.__qualname__]
-            if issubclass(cls, ModuleType):
-                return [value.__name__]
-            if issubclass(cls, enum.Enum):
-                return [value._name_ or value._value_]
-            if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
-                return [place]
-            if kind.base in _ARRAYS:
-                items = _ARRAYS[kind.base](value)
-                sample = self._sample(len(items), budget, lambda start, stop: items[start:stop].tolist())
-                return [str(value.dtype), *value.shape, sample]
-            if kind.base in _KNOWN:  # Python 3.10 has no object.__getstate__.
-                return _attributes(getattr(cls, "__getstate__", vars)(value), kind)
-            reduced = kind.reduce(value)
-            if isinstance(reduced, str):
-                return [reduced]
-            function, args, state, *entries = (*reduced, None, None, None)[:5]
-            made = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
-            return [*made, *_attributes(state, kind), *(list(each) for each in entries if each is not None)]
-        except BaseException as error:  # User code may raise anything.
-            if is_out_of_memory(error):
-                raise
-            return []
+        if issubclass(cls, type):
+            return [type_name(value)]
+        if issubclass(cls, FunctionType):
+            return [value.__module__, value.__qualname__]
+        if issubclass(cls, ModuleType):
+            return [value.__name__]
+        if issubclass(cls, enum.Enum):
+            return [value._name_ or value._value_]
+        if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
+            return [place]
+        return None
+
+    def _read(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
+        if (name := self._by_name(value)) is not None:
+            return name
+        if kind.base in _ARRAYS:
+            items = _ARRAYS[kind.base](value)
+            sample = self._sample(len(items), budget, lambda start, stop: items[start:stop].tolist())
+            return [str(value.dtype), *value.shape, sample]
+        if kind.base in _KNOWN:  # Python 3.10 has no object.__getstate__.
+            return _attributes(getattr(type(value), "__getstate__", vars)(value), kind)
+        reduced = kind.reduce(value)
+        if isinstance(reduced, str):
+            return [reduced]
+        function, args, state, *entries = (*reduced, None, None, None)[:5]
+        made = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
+        return [*made, *_attributes(state, kind), *(list(each) for each in entries if each is not None)]
 
     def _sample(self, size: int, budget: int, cut: Callable[[int, int], Any]) -> Any:
         """Return up to ``budget`` consecutive items out of ``size``, wrapping around. The seed chooses the start."""

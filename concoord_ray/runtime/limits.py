@@ -10,8 +10,9 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 #: The number of nested calls that user code may make. It equals Python's default recursion limit.
 DEPTH = 1000
@@ -77,3 +78,13 @@ def is_out_of_memory(error: BaseException) -> bool:
     to have asked for more than any machine has, and so to fail in the same way on all replicas.
     """
     return issubclass(type(error), MemoryError) and not has_memory()
+
+
+def or_nothing(read: Callable[..., Any], *arguments: Any) -> Any:
+    """Return what ``read`` returns, or an empty list if it raises for another reason than a lack of memory."""
+    try:
+        return read(*arguments)
+    except BaseException as error:  # User code may raise anything.
+        if is_out_of_memory(error):
+            raise
+        return []
