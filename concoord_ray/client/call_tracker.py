@@ -317,7 +317,7 @@ class CallTracker(LeaderClient):
 
     def is_handing_over(self) -> bool:
         """Return whether calls wait for a hand-over to another cluster that is making progress."""
-        return self.requests.is_handing_over(time.monotonic())
+        return self.requests.leadership.is_handing_over(time.monotonic())
 
     def may_have_expired(self) -> bool:
         """Return whether the session has ended, or may have, since its lease was not renewed in time."""
@@ -567,7 +567,8 @@ class CallTracker(LeaderClient):
             call.state = DONE
 
     def _late(self) -> OutcomeUnknown:
-        why = f" No leader was found: {self.requests.absence().reason}." if self.requests.leader is None else ""
+        requests = self.requests
+        why = f" No leader was found: {requests.leadership.absence().reason}." if requests.leader is None else ""
         return OutcomeUnknown(
             f"The ensemble has not confirmed this release yet. Do not repeat it: a second one might free what another "
             f"caller holds by then. This process keeps retrying until it is executed, or until the process ends, which "
@@ -615,7 +616,7 @@ class CallTracker(LeaderClient):
         requests, entry = self.requests, call.entry
         why = "concoord.status() shows the leader and what it is executing."
         if requests.leader is None:
-            why = str(requests.absence())
+            why = str(requests.leadership.absence())
         elif requests.in_the_way:
             why = f"It waited behind {requests.in_the_way}: an ensemble executes one call at a time."
         if entry is not None and requests.may_have_run(entry.session, entry.seq):
@@ -729,7 +730,7 @@ class CallTracker(LeaderClient):
     @override
     def tick(self, now_s: float) -> None:
         self.acknowledge_taken(self._on_tick)
-        if self.requests.is_handing_over(now_s):
+        if self.requests.leadership.is_handing_over(now_s):
             self._patient_until_s = now_s + self._config.cancel_timeout_s
         self._give_up_timed_out(now_s)
         self._end_tasks()

@@ -339,9 +339,10 @@ class Client:
                 if isinstance(tracker.refusal, Overloaded):
                     raise tracker.refusal
                 slow = "Its leader does not answer: concoord.status() shows what it is executing. Retry later."
+                why = tracker.requests.leadership.absence() if tracker.requests.leader is None else slow
                 raise QuorumLost(
                     f"Ensemble {self.boot.name!r} did not open a session for this process within {timeout_s:.1f} s; "
-                    f"nothing was sent. {tracker.requests.absence() if tracker.requests.leader is None else slow}"
+                    f"nothing was sent. {why}"
                 )
             self.on_loop(tracker.open_session)
             sleeper.sleep(_POLL_S if tracker.refusal is None else _SUPERVISE_INTERVAL_S)
@@ -483,7 +484,7 @@ class Client:
             needs_gateway = (
                 bool(self._start_gateway) and was_busy and tracker.is_busy and tracker.gateway.member is None
             )
-            is_leaderless = tracker.requests.leaderless_s(time.monotonic()) > _LEADERLESS_S
+            is_leaderless = tracker.requests.leadership.leaderless_s(time.monotonic()) > _LEADERLESS_S
             if (is_leaderless or needs_gateway) and not self._is_asking:
                 self._is_asking = True
                 in_background(self._ask_ray, None if is_leaderless else self._start_gateway)

@@ -398,9 +398,6 @@ class Watches:
         self._died = died
         self._watched: dict[int, _Watched] = {}
 
-    def __len__(self) -> int:
-        return len(self._watched)
-
     def watch(self, watch: WatchProcess) -> None:
         """Start to watch a client's process, so that ``died`` is called with its session when the process ends.
 

@@ -84,7 +84,7 @@ class LeaderClient(MessageHandler):
 
     def handing_over(self, as_of_s: float, now_s: float) -> None:
         """Handle a sign that a hand-over to another cluster was making progress at ``as_of_s``."""
-        self.requests.handing_over(as_of_s)
+        self.requests.leadership.handing_over(as_of_s)
 
     def perform(self) -> None:
         """Send what the request sender has queued, and report the calls that ended."""
@@ -131,7 +131,7 @@ class LeaderClient(MessageHandler):
             elif type(message) is HandingOver:
                 self.handing_over(message.as_of_ns / 1e9, now_s)
             elif type(message) is Moved:
-                self.requests.handing_over(now_s)
+                self.requests.leadership.handing_over(now_s)
                 self.messenger.follow(message.registries)
                 break
         self.perform()
@@ -160,5 +160,5 @@ class LeaderClient(MessageHandler):
         if not self._replicas and (refusal := self._other_version()) is not None:
             self.requests.fail_unsent(refusal)
         self.requests.tick(now_s)
-        self.messenger.is_leaderless = self.requests.leaderless_s(now_s) > SILENT_AFTER_S
+        self.messenger.is_leaderless = self.requests.leadership.leaderless_s(now_s) > SILENT_AFTER_S
         self.perform()

@@ -106,7 +106,10 @@ class Leadership:
         return 0.0 if self.leader is not None else now_s - self._leaderless_since_s
 
     def is_handing_over(self, now_s: float) -> bool:
-        """Return whether there is no leader because of a hand-over that has made progress within the quorum timeout."""
+        """Return whether there is no leader because of a hand-over that has made progress within the quorum timeout.
+
+        Any thread may ask.
+        """
         progress_at_s = self._progress_at_s
         return progress_at_s is not None and now_s - progress_at_s <= self._config.quorum_timeout_s
 
@@ -308,7 +311,7 @@ class RequestSender:
         self._in_the_way: dict[int | None, str] = {}
         self._config = config
         self._max_payload_bytes = config.max_payload_bytes
-        self._leadership = Leadership(config, now_s, unreachable)
+        self.leadership = Leadership(config, now_s, unreachable)
         self._pending: dict[Key, _Pending] = {}
         self._orders = 0
         #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
@@ -325,22 +328,6 @@ class RequestSender:
     def in_the_way(self) -> str:
         """The slow method that holds up other calls, as last reported by the leader; empty if there is none."""
         return self._in_the_way.get(self.leader, "")
-
-    def leaderless_s(self, now_s: float) -> float:
-        """Return for how many seconds there has been no leader; 0 if there is one."""
-        return self._leadership.leaderless_s(now_s)
-
-    def absence(self) -> Absence:
-        """Return why there is no leader, and what to do."""
-        return self._leadership.absence()
-
-    def is_handing_over(self, now_s: float) -> bool:
-        """Return whether calls wait for a hand-over to another cluster that is making progress. Any thread may ask."""
-        return self._leadership.is_handing_over(now_s)
-
-    def handing_over(self, as_of_s: float) -> None:
-        """Note that a hand-over was making progress at ``as_of_s``."""
-        self._leadership.handing_over(as_of_s)
 
     def submit(self, message: Request | Read, now_s: float, *, was_sent: bool = False) -> None:
         """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
@@ -414,43 +401,43 @@ class RequestSender:
         if isinstance(message, Reply):
             self.answered(message, now_s)
             if index == self.leader:  # Nothing changes about who leads.
-                self._leadership.heard(index, now_s)
+                self.leadership.heard(index, now_s)
                 return
         elif isinstance(message, Leading):
             self._in_the_way.pop(index, None)
-            self._leadership.leads(index, now_s)
+            self.leadership.leads(index, now_s)
         elif isinstance(message, HeldUp):
             self._in_the_way[index] = message.method
         elif isinstance(message, NotLeader):
-            self._leadership.follows(index, message.leader, now_s, has_quorum=message.has_quorum)
+            self.leadership.follows(index, message.leader, now_s, has_quorum=message.has_quorum)
         elif isinstance(message, Busy):
             self._refused((message.session, message.seq), now_s)
         if isinstance(message, Kept):
-            self._leadership.keeps(index, now_s)
+            self.leadership.keeps(index, now_s)
         else:
-            self._leadership.heard(index, now_s)
+            self.leadership.heard(index, now_s)
         self._follow()
 
     def connected(self, index: int, now_s: float) -> None:
         """Note a new connection to the replica at ``index``, which says at once whether it leads."""
-        self._leadership.connected(index, now_s)
+        self.leadership.connected(index, now_s)
         self._follow()
 
     def disconnected(self, index: int, now_s: float) -> None:
         """Note that the connection to the replica at ``index`` was closed."""
-        self._leadership.gone(index, now_s)
+        self.leadership.gone(index, now_s)
         self._follow()
 
     def tick(self, now_s: float) -> None:
         """Advance time: probe replicas, retry refused requests, and fail those that waited too long."""
-        for probed in self._leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
+        for probed in self.leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
             self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))
         self._follow()
         if self.leader is not None:
             self._offer_again(now_s)
-        elif self.is_handing_over(now_s):
+        elif self.leadership.is_handing_over(now_s):
             return
-        elif self._pending and self.leaderless_s(now_s) > self._config.quorum_timeout_s:
+        elif self._pending and self.leadership.leaderless_s(now_s) > self._config.quorum_timeout_s:
             cutoff_s = now_s - self._config.quorum_timeout_s
             for key, pending in list(self._pending.items()):
                 if pending.since_s <= cutoff_s:
@@ -539,9 +526,9 @@ class RequestSender:
 
     def _follow(self) -> None:
         """Send all unanswered requests to the leader if it has changed."""
-        if self._leadership.leader == self.leader:
+        if self.leadership.leader == self.leader:
             return
-        self.leader = self._leadership.leader
+        self.leader = self.leadership.leader
         self._waiting.clear()
         self._busy_since_s = None
         for pending in self._pending.values():
@@ -549,7 +536,7 @@ class RequestSender:
             self._send(pending)
 
     def _no_leader(self, pending: _Pending) -> ConcoordError:
-        reason, advice = self.absence()
+        reason, advice = self.leadership.absence()
         waited = f"No leader was found for {self._config.quorum_timeout_s:.0f} s: {reason}."
         if pending.may_have_run:
             return OutcomeUnknown(

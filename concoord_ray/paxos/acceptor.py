@@ -72,15 +72,11 @@ class Acceptor:
         self.outputs = Outputs()
         self._page_bytes = page_bytes
         self._epochs: dict[int, _EpochState] = {}
-        self._newest: View | None = None
+        #: The newest view that names this acceptor, None before it has joined one.
+        self.view: View | None = None
         self._first_epoch = 0
         #: Accepted values of slots below this one are dropped.
         self.truncated_below = 0
-
-    @property
-    def view(self) -> View | None:
-        """The newest view that names this acceptor, None before it has joined one."""
-        return self._newest
 
     def join(self, view: View) -> bool:
         """Join ``view`` if possible, and return whether this acceptor is now part of it.
@@ -103,7 +99,7 @@ class Acceptor:
             if isinstance(record, Joined):
                 self._adopt(record.view)
             elif isinstance(record, Promised):
-                self._promise(self._epochs[record.epoch], record.ballot)
+                self._epochs[record.epoch].promised = record.ballot
             elif isinstance(record, Accepted):
                 self._accept(self._epochs[record.epoch], record.pvalue)
             else:
@@ -133,13 +129,11 @@ class Acceptor:
             return
         state = self._epochs[epoch]
         if ballot > state.promised:
-            self._promise(state, ballot)
+            state.promised = ballot
             self.outputs.persist.append(Promised(epoch, ballot))
-        if ballot < state.promised:
-            self._reply(source, self._promises(epoch, ballot, state, message.from_slot, (), None))
-            return
-        page, next_slot = self._page(state, message.from_slot)
-        self._reply(source, self._promises(epoch, ballot, state, message.from_slot, page, next_slot))
+        page, next_slot = ((), None) if ballot < state.promised else self._page(state, message.from_slot)
+        answer = P1b(epoch, ballot, state.promised, message.from_slot, page, next_slot, self.truncated_below)
+        self._reply(source, answer)
 
     def _receive_p2a(self, source: Member, message: P2a) -> None:
         epoch, ballot, slot = message.epoch, message.ballot, message.slot
@@ -184,21 +178,10 @@ class Acceptor:
 
     def _refuse_if_dropped(self, source: Member, epoch: int) -> bool:
         """Return whether the epoch is dropped, and if so send ``source`` a reply with the newest view (Rule P7)."""
-        if epoch >= self._first_epoch or self._newest is None:
+        if epoch >= self._first_epoch or self.view is None:
             return False
-        self._reply(source, NewerView(self._newest))
+        self._reply(source, NewerView(self.view))
         return True
-
-    def _promises(
-        self,
-        epoch: int,
-        ballot: Ballot,
-        state: _EpochState,
-        from_slot: int,
-        page: tuple[PValue, ...],
-        next_slot: int | None,
-    ) -> P1b:
-        return P1b(epoch, ballot, state.promised, from_slot, page, next_slot, self.truncated_below)
 
     def _page(self, state: _EpochState, from_slot: int) -> tuple[tuple[PValue, ...], int | None]:
         page: list[PValue] = []
@@ -215,12 +198,8 @@ class Acceptor:
 
     def _adopt(self, view: View) -> None:
         self._epochs[view.epoch] = _EpochState(view, lowest_slot=max(view.first_slot, self.truncated_below))
-        if self._newest is None or view.epoch > self._newest.epoch:
-            self._newest = view
-
-    @staticmethod
-    def _promise(state: _EpochState, ballot: Ballot) -> None:
-        state.promised = ballot
+        if self.view is None or view.epoch > self.view.epoch:
+            self.view = view
 
     @staticmethod
     def _accept(state: _EpochState, pvalue: PValue) -> None:

@@ -22,9 +22,6 @@ class Intervals:
         at = bisect_right(self._firsts, number) - 1
         return at >= 0 and number <= self._lasts[at]
 
-    def __len__(self) -> int:
-        return len(self._firsts)
-
     def add(self, first: int, last: int) -> None:
         """Add every number from ``first`` to ``last``."""
         if self._lasts and first == self._lasts[-1] + 1:

@@ -43,11 +43,11 @@ async def test_the_death_of_a_process_is_reported_with_its_last_session(child: s
     watches = Watches(10, died.put_nowait)
     for session in (1, 2, 2):
         watches.watch(watch_of(child, session))
-    assert len(watches) == 1
+    assert len(watches._watched) == 1
     child.kill()
     assert await asyncio.wait_for(died.get(), PATIENCE_S) == 2
     assert died.empty()
-    assert len(watches) == 0
+    assert len(watches._watched) == 0
 
 
 async def test_a_process_with_another_start_time_or_a_dead_one_is_not_watched(child: subprocess.Popen[bytes]) -> None:
@@ -58,7 +58,7 @@ async def test_a_process_with_another_start_time_or_a_dead_one_is_not_watched(ch
     child.kill()
     child.wait(PATIENCE_S)
     watches.watch(watch)
-    assert len(watches) == 0
+    assert len(watches._watched) == 0
 
 
 async def test_the_number_of_watched_processes_is_limited(child: subprocess.Popen[bytes]) -> None:
@@ -67,9 +67,9 @@ async def test_the_number_of_watched_processes_is_limited(child: subprocess.Pope
     own = start_time(os.getpid())
     assert own is not None
     watches.watch(WatchProcess(2, os.getpid(), own))
-    assert len(watches) == 1
+    assert len(watches._watched) == 1
     watches.close()
-    assert len(watches) == 0
+    assert len(watches._watched) == 0
 
 
 async def test_a_gateway_expires_the_session_of_a_dead_process_and_retries(

@@ -370,7 +370,7 @@ def test_a_silent_leader_is_lost_until_it_answers_again() -> None:
     assert sent(one) == [(0, request(2))]
     ticked(one, PATIENCE_S, PATIENCE_S + 1)
     assert one.leader is None
-    assert one.leaderless_s(PATIENCE_S + 1) > PATIENCE_S
+    assert one.leadership.leaderless_s(PATIENCE_S + 1) > PATIENCE_S
     kinds = {failed.seq: type(failed.error) for failed in ended(one) if isinstance(failed, Failed)}
     assert kinds == {1: OutcomeUnknown, -1: QuorumLost}
     one.submit(request(3), PATIENCE_S + 1)
@@ -613,7 +613,7 @@ def test_a_restarted_leader_gets_the_unanswered_requests_again() -> None:
 def test_the_error_names_connected_replicas_that_do_not_answer() -> None:
     one = sender_with_a_call()
     one.connected(0, 0.0)
-    text = str(one.absence())
+    text = str(one.leadership.absence())
     assert "replica 0, to which this process is connected, does not say who leads" in text
     one.disconnected(0, 0.0)
-    assert "connected to none" in str(one.absence())
+    assert "connected to none" in str(one.leadership.absence())

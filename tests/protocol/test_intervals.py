@@ -32,7 +32,6 @@ def test_intervals_are_sorted_disjoint_and_not_adjacent(
     for first, last in added:
         numbers.add(first, last)
     assert numbers.ranges() == ranges
-    assert len(numbers) == len(ranges)
 
 
 @pytest.mark.parametrize("seed", range(20))

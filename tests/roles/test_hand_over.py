@@ -72,7 +72,7 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     may_upload.set()
     until(lambda: pair.new.messenger.me in client.tracker.messenger.peers.members())
 
-    release, leadership, began_s = pair.last(), client.tracker.requests._leadership, time.monotonic()
+    release, leadership, began_s = pair.last(), client.tracker.requests.leadership, time.monotonic()
     until(lambda: pair.green._run(pair.new.expect_seed(release.number)) or (leadership._progress_at_s or 0) > began_s)
     pair.green._run(pair.new.seed(unloaded(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
     pair.claim(release)
