@@ -173,8 +173,6 @@ class CallTracker(LeaderClient):
 
         ``on_stop`` is called when no more calls can be made.
         """
-        if boot.role is not Role.CLIENT:
-            raise ValueError(f"a caller is a client, not a {boot.role}")
         super().__init__(boot, None, discovery)
         self.gateway = GatewayClient(self.messenger, gateway)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
