@@ -16,7 +16,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import cloudpickle
 from typing_extensions import override
@@ -259,7 +259,7 @@ class Walk:
 
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
         """Return the state that a snapshot would save of an object, except for the items of a container."""
-        return or_nothing(self._read, value, kind, budget)
+        return cast("list[Any]", or_nothing(self._read, value, kind, budget))
 
     def _by_name(self, value: Any) -> list[Any] | None:
         """Return the name of a value that counts by its name, such as a class or a shared generator, or else None."""
