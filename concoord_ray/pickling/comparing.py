@@ -52,6 +52,8 @@ _LAST_ITEMS = 32
 _RESULT_DEPTH = 24
 #: Of more objects than this in one container of a result, only so many count, since each costs microseconds.
 _RESULT_ITEMS = 10_000
+#: A larger set or dict counts by its length, unless its keys are strings or integers: it has no order to sample by.
+_RESULT_ENTRIES = 100_000
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 #: Where pydantic 2 and 1 note which fields were given.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
@@ -276,7 +278,10 @@ class ResultHasher(Sampler):
         if kind.base in ("list", "tuple", "collections.deque", "collections.OrderedDict"):
             return [own, self._in_order(list(value.items() if is_dict else value), depth)]
         if set(map(type, dict.keys(value) if is_dict else value)) not in ({str}, {int}):
-            return [own, sorted(self.hashed(each, depth) for each in (dict.items(value) if is_dict else value))]
+            entries = dict.items(value) if is_dict else value
+            if len(entries) > _RESULT_ENTRIES:
+                return [own, len(entries)]
+            return [own, sorted(self.hashed(each, depth) for each in entries)]
         if not is_dict:
             return [own, sorted(value)]
         keys, values = zip(*sorted(dict.items(value)), strict=True)
