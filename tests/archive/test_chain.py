@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -22,7 +23,7 @@ from concoord_ray.archive.manifest import (
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.commands import Batch, encode_message
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
@@ -64,23 +65,31 @@ def path_of(chain: Chain, key: str) -> Path:
 
 
 def test_the_last_manifest_is_found_across_folders(chain: Chain) -> None:
+    assert chain.after(chain.read(29)).number == 30
     for number in (999, 1000, 999_999, 1_000_000):
         chain.bucket.create(key_of(number), encode_manifest(replace(chain.read(30), number=number)))
         assert chain.end().manifest.number == number
+        assert chain.after(chain.read(20)).number == chain.last_number() == number
+    assert key_of(1_234_567) == "log/000001/234/000001234567"
     path_of(chain, key_of(2_000_000)).parent.mkdir(parents=True)
     assert chain.end().manifest.number == 1_000_000
+    chain.prune(chain.read(30), 0.0)
+    assert (chain.find(29), chain.read(999).number) == (None, 999)
 
 
-def test_a_restore_reads_only_the_manifests_after_the_snapshot(chain: Chain) -> None:
+def test_a_restore_reads_only_the_snapshot_and_the_manifests_after_it_and_reports_each(chain: Chain) -> None:
     chain.bucket.delete([key_of(19)])
-    saved = chain.state(chain.read(25))
-    assert (saved.first_slot, saved.next_slot) == (18, 24)
-
-
-def test_a_restore_reports_each_manifest_and_the_snapshot_as_progress(chain: Chain) -> None:
     told: list[tuple[int, int]] = []
-    chain.state(chain.read(22), lambda _, done, total: told.append((done, total)))
+    saved = chain.state(chain.read(22), lambda _, done, total: told.append((done, total)))
+    assert (saved.first_slot, saved.next_slot) == (18, 21)
     assert told == [(1, 4), (2, 4), (3, 4), (4, 4)]
+
+
+def test_a_snapshot_that_was_replaced_by_another_is_not_restored(chain: Chain) -> None:
+    _, older, newer = chain.snapshot_keys()
+    path_of(chain, older).replace(path_of(chain, newer))
+    with pytest.raises(StorageCorrupt, match="holds another snapshot, of slot 18"):
+        chain.state(chain.read(30))
 
 
 def test_a_listing_has_the_times_that_can_be_restored_and_those_of_all_snapshots(chain: Chain, tmp_path: Path) -> None:
@@ -101,30 +110,56 @@ def test_a_restore_ends_at_the_given_time(chain: Chain, second: float, slots: in
 def test_a_damaged_or_missing_piece_is_named(chain: Chain, piece: str, is_missing: bool) -> None:
     last = chain.read(25)
     assert last.snapshot is not None
-    path = path_of(chain, key_of(23) if piece == "manifest" else last.snapshot.key)
+    path = path_of(chain, key := key_of(25) if piece == "manifest" else last.snapshot.key)
     path.write_bytes(path.read_bytes()[:-1])
     if is_missing:
         path.unlink()
-    with pytest.raises(StorageCorrupt, match=str(path)):
+    with pytest.raises(StorageCorrupt, match=f"{path} is missing" if is_missing else str(path)):
         chain.state(last)
+    assert chain.missing(last) == ({key: 25 if piece == "manifest" else 20} if is_missing else {})
     assert state_at(chain, 18 * SECOND).next_slot == 17
 
 
-def test_snapshots_without_manifests_are_not_an_empty_archive(chain: Chain) -> None:
+def test_a_search_passes_over_missing_manifests(chain: Chain) -> None:
+    gone = {*range(1, 21), 25, 26, 27}
+    chain.bucket.delete([key_of(number) for number in gone])
+    for most in range(21, 31):
+        found = chain.search(1, 30, lambda each, most=most: each.number <= most)  # type: ignore[misc]
+        assert found == chain.read(24 if most in gone else most)
+
+
+def test_a_run_that_cannot_write_still_learns_that_it_is_fenced(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Bucket, "create", Mock(side_effect=ArchiveUnavailable("read-only")))
+    assert not chain.claim(OTHER, chain.read(29))
+    with pytest.raises(ArchiveUnavailable, match="read-only"):
+        chain.claim(OTHER, chain.read(30))
+    url = chain.upload_fenced(SnapshotRef(30, 28, "other", 1, 61 * SECOND), b"x", "f")
+    assert chain.fenced_states() == [url] == [f"{chain}/fenced/1970-01-01T00-01-01Z-other"]
+
+
+def test_a_chain_with_a_damaged_end_or_only_snapshots_is_not_an_empty_archive(chain: Chain) -> None:
+    last = chain.read(30)
+    path_of(chain, key_of(30)).write_bytes(encode_manifest(chain.read(29)))
+    with pytest.raises(StorageCorrupt, match=r"holds manifest 29\. Put it back"):
+        chain.end(last)
     chain.bucket.delete([key_of(number) for number in range(1, 31)])
+    assert chain.end(last) == (last, False)
     with pytest.raises(StorageCorrupt, match="has only snapshots"):
         chain.last()
 
 
 def test_retention_keeps_what_its_oldest_time_needs(chain: Chain) -> None:
-    chain.prune(chain.read(30), 5.0)
-    assert (chain.find(19), list(chain.snapshot_keys().values())) == (None, [20, 30])
+    for retention_s, first in ((30, 1), (21, 1), (20, 10), (5, 20)):
+        chain.prune(chain.read(30), retention_s)
+        assert [number for number in range(31) if chain.find(number)] == list(range(first, 31))
+        assert list(chain.snapshot_keys().values()) == [number for number in (10, 20, 30) if number >= first]
     assert chain.oldest(chain.read(30)).number == 20
     assert state_at(chain, 25 * SECOND).next_slot == 24
     with pytest.raises(ConfigurationError, match="begins at 1970-01-01T00:00:20"):
         state_at(chain, 19 * SECOND)
-    chain.prune(chain.read(30), 0.0)
-    assert chain.state(chain.end().manifest).next_slot == 29
+    chain.bucket.delete([max(chain.snapshot_keys())])
+    chain.prune(chain.read(30), 0.0)  # The last snapshot is lost, so the one before it is still needed.
+    assert chain.state(chain.read(29)).next_slot == 28
 
 
 def test_a_put_under_a_deleted_number_is_not_the_end_of_the_chain(chain: Chain) -> None:
@@ -154,14 +189,28 @@ def test_a_claim_fails_if_the_owner_has_written_since_and_is_safe_to_repeat(chai
     assert not chain.claim(OTHER, chain.read(29), (), snapshot_at(28, "f"))
     for _ in range(2):
         assert chain.claim(OTHER, chain.read(30), (), snapshot_at(29, "f"))
-    assert chain.state(chain.end().manifest).ensemble == "f"
+    saved = chain.state(chain.end().manifest)
+    assert (saved.ensemble, saved.snapshot, saved.values) == ("f", snapshot_at(29, "f"), ())
 
 
 def test_a_claim_from_disks_has_no_state_that_could_pass_for_an_empty_one(tmp_path: Path) -> None:
     chain = Chain(f"file://{tmp_path}", "default")
+    with pytest.raises(StorageCorrupt, match="is empty, although"):
+        chain.end()
     assert chain.claim(RUN, None, is_restart=True)
+    assert chain.end().is_whole
     with pytest.raises(StorageCorrupt, match="has no state"):
-        chain.state(chain.end().manifest)
+        chain.state(last := chain.end().manifest)
+    for number in (2, 3, 4):
+        last = chain.append(replace(last, number=number, next_slot=0), last).manifest
+    assert chain.oldest(last).number == 2
+
+
+@pytest.mark.parametrize(("data", "next_slot"), [(b"", 0), (snapshot_at(7), 7)])
+def test_a_first_claim_has_the_state_that_the_run_begins_with(tmp_path: Path, data: bytes, next_slot: int) -> None:
+    chain = Chain(f"file://{tmp_path}", "default")
+    assert chain.claim(RUN, None, (), data)
+    assert (chain.read(1).next_slot, chain.state(chain.read(1)).snapshot) == (next_slot, data)
 
 
 def test_a_store_without_put_if_absent_is_refused(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,10 +8,12 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
 from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.archive.ownership import (
+    AskForHandOver,
     Begin,
     ClaimAfter,
     DesiredState,
@@ -26,12 +28,13 @@ from concoord_ray.archive.ownership import (
     Secret,
     Source,
     Wait,
+    WithdrawRequest,
     Writing,
-    next_step,
 )
 from tests.archive.clusters import REGISTRY, Breach, search
 
-STAND_BY, CALL = DesiredState.STAND_BY, DesiredState.CALL
+CALL, STAND_BY, OWN, RECOVER, LEAVE = DesiredState
+CLIENT, GUEST, CLAIMING, OWNER, RELEASING = OwnershipState
 
 
 @pytest.mark.parametrize(
@@ -84,133 +87,115 @@ def test_the_search_finds_a_planted_fault(
         search((STAND_BY, CALL if rule == "S5" else STAND_BY), 2)
 
 
-GUEST, FAILED = Successor("green", "guest"), End(Ending.RECOVERY_FAILED)
+OURS, THEIRS = RunInfo("ours", "id", 6, "ours", 1, "3"), RunInfo("theirs", "id", 5, "theirs", 1, "3")
+GREEN, DAY_S = Successor("green", "guest", REGISTRY), THEIRS.retention_s
+#: The last manifest: of a run that serves, that has ended, that has named a successor, and of our own generation.
+LOG = Manifest(2, ManifestKind.LOG, THEIRS, 0, 0, 0, members=REGISTRY)
+RELEASED = replace(LOG, kind=ManifestKind.RELEASE)
+RESERVED = replace(RELEASED, successor=GREEN)
+LEVEL = replace(LOG, owner=replace(THEIRS, generation=6))
+USUAL = dict.fromkeys(("is_silent", "owner_answers", "is_drained", "has_asked", "has_disks", "holds_here"), False)
+DRAINED = {"is_drained": True, "delays_drain": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
+INCOMPATIBLE = {"last": LOG, "owner_answers": True, "can_call_owner": False}
+RECOVERY = Begin(CLAIMING, "", Secret.NEW, 5, source=Source.RECOVERY)
+
+
+def blue(desired: DesiredState, state: OwnershipState | None = None, **fields: Any) -> OwnershipRecord:
+    calls = RemoteOwner("theirs", REGISTRY) if state in (CLIENT, GUEST) else None
+    return OwnershipRecord("blue", desired, state, OURS if state else None, calls, **fields)
 
 
 @pytest.mark.parametrize(
-    ("desired", "facts", "step"),
+    ("record", "facts", "step"),
     [
-        (STAND_BY, {}, Wait(Reason.HOLDERS)),
-        (STAND_BY, {"ready_guest": GUEST}, Release(GUEST)),
-        (STAND_BY, {"delays_drain": False}, Release(None)),
-        (STAND_BY, {"ready_guest": GUEST, "writing": Writing.BLOCKED}, Wait(Reason.WRITER)),
-        (DesiredState.LEAVE, {}, Release(None)),
+        # A drain waits for holders only without a successor. A drained cluster begins no run.
+        (blue(STAND_BY, OWNER), DRAINED, Wait(Reason.HOLDERS)),
+        (blue(STAND_BY, OWNER), DRAINED | {"ready_guest": GREEN}, Release(GREEN)),
+        (blue(STAND_BY, OWNER), DRAINED | {"delays_drain": False}, Release(None)),
+        (blue(STAND_BY, OWNER), DRAINED | {"ready_guest": GREEN, "writing": Writing.BLOCKED}, Wait(Reason.WRITER)),
+        (blue(LEAVE, OWNER), DRAINED, Release(None)),
+        (blue(RECOVER), DRAINED, End(Ending.DRAINED)),
+        (blue(STAND_BY), DRAINED | {"last": None}, End(Ending.DRAINED)),
+        # A guest keeps its members only while their generation is above the owner's.
+        (blue(STAND_BY, GUEST), {"last": LOG}, Wait(Reason.SETTLED, offers=True)),
+        (blue(STAND_BY, GUEST), {"last": LEVEL}, Begin(GUEST, "id", Secret.KEPT, 6, DAY_S)),
+        (blue(OWN, GUEST), {"last": RELEASED}, ClaimAfter(2)),
+        (blue(OWN, GUEST), {"last": replace(RELEASED, owner=OURS)}, Begin(CLAIMING, "id", Secret.KEPT, 6, DAY_S)),
+        # A start prefers the disks, unless the archive is known to have everything.
+        (blue(OWN), {"last": None, "has_disks": True}, Begin(CLAIMING, "", Secret.KEPT, 0, source=Source.DISKS)),
+        (blue(OWN), {"last": LOG, "is_silent": True}, Begin(CLAIMING, "", Secret.NEW, 5)),
+        (blue(OWN), {"last": RELEASED, "has_disks": True}, Begin(CLAIMING, "id", Secret.NEW, 5)),
+        (blue(OWN), {"last": RESERVED, "is_silent": True, "successor_is_busy": True}, Wait(Reason.SUCCESSOR)),
+        (blue(OWN), INCOMPATIBLE, AskForHandOver()),
+        (blue(STAND_BY), INCOMPATIBLE, End(Ending.OTHER_OWNER)),
+        # A recovery deposes no living run but its own cluster's.
+        (blue(RECOVER), {"last": None}, replace(RECOVERY, above_generation=0)),
+        (blue(RECOVER), {"last": RELEASED, "owner_answers": True}, RECOVERY),
+        (blue(RECOVER), {"last": RESERVED}, Wait(Reason.SUCCESSOR)),
+        (blue(RECOVER), {"last": LOG}, Wait(Reason.SILENCE)),
+        (blue(RECOVER), {"last": LOG, "is_silent": True}, RECOVERY),
+        (blue(RECOVER), {"last": LOG, "is_silent": True, "owner_answers": True}, End(Ending.OTHER_OWNER)),
+        (blue(RECOVER, deposed="theirs"), {"last": LOG, "owner_answers": True}, RECOVERY),
+        (blue(RECOVER, CLAIMING, after_manifest=1, deposed="theirs"), {"last": LOG}, ClaimAfter(2)),
+        (blue(RECOVER, CLAIMING, after_manifest=1), {"last": LOG}, End(Ending.RECOVERY_FAILED)),
+        (blue(RECOVER, CLAIMING, after_manifest=1), {"last": None}, End(Ending.RECOVERY_FAILED)),
+        # While it releases, its clients follow whoever is to serve them.
+        (blue(LEAVE, RELEASING), {"last": replace(RESERVED, owner=OURS)}, Follow(RemoteOwner("guest", REGISTRY))),
+        (blue(LEAVE, RELEASING), {"last": LOG}, Follow(RemoteOwner("theirs", REGISTRY))),
+        (blue(LEAVE, RELEASING), {"last": replace(LOG, owner=OURS), "writing": Writing.WORKING}, Release(None)),
+        # A cluster stays only for holders that somebody will serve. If it has none, it needs no bucket to leave.
+        (blue(CALL), {"last": None}, Wait(Reason.VACANCY)),
+        (blue(LEAVE, CLIENT), {"last": None, "holds_here": True}, End()),
+        (blue(LEAVE, CLIENT), {"last": RESERVED, "holds_here": True}, Follow(RemoteOwner("guest", REGISTRY))),
+        (blue(LEAVE, GUEST), {}, End()),
+        (blue(LEAVE, GUEST), {"has_asked": True}, WithdrawRequest()),
     ],
 )
-def test_a_drain_waits_for_holders_only_without_a_successor(
-    desired: DesiredState, facts: dict[str, Any], step: Any
-) -> None:
-    usual = {"is_drained": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
-    seen: Any = SimpleNamespace(**usual | {"delays_drain": True} | facts)
-    record = OwnershipRecord("blue", desired, OwnershipState.OWNER, RunInfo("ours", "id", 0, "id", 1, "3"))
-    assert next_step(record, seen) == step
-    assert ownership.holds_up_drain(record, seen.is_drained) is seen.is_drained
+def test_the_steps_that_the_search_leaves_open(record: OwnershipRecord, facts: dict[str, Any], step: Any) -> None:
+    seen: Any = SimpleNamespace(**USUAL | facts)
+    assert ownership.next_step(record, seen) == step
 
 
 @pytest.mark.parametrize(
-    ("desired", "state", "step", "owner"),
+    ("record", "step", "owner"),
     [
-        (STAND_BY, OwnershipState.OWNER, Release(GUEST), "guest"),
-        (DesiredState.LEAVE, OwnershipState.OWNER, Release(GUEST), ""),
-        (STAND_BY, OwnershipState.RELEASING, Release(GUEST), ""),
-        (STAND_BY, OwnershipState.CLIENT, Begin(OwnershipState.GUEST, "id", Secret.KEPT), "theirs"),
-        (CALL, OwnershipState.CLIENT, Begin(OwnershipState.CLIENT, "id", Secret.ASKED), ""),
+        (blue(STAND_BY, OWNER), Release(GREEN), "guest"),
+        (blue(LEAVE, OWNER), Release(GREEN), ""),
+        (blue(STAND_BY, RELEASING), Release(GREEN), ""),
+        (blue(STAND_BY, CLIENT), Begin(GUEST, "id", Secret.KEPT), "theirs"),
+        (blue(CALL, CLIENT), Begin(CLIENT, "id", Secret.ASKED), ""),
     ],
 )
 def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
-    desired: DesiredState, state: OwnershipState, step: Any, owner: str
+    record: OwnershipRecord, step: Any, owner: str
 ) -> None:
-    last = Manifest(1, ManifestKind.LOG, RunInfo("theirs", "id", 0, "id", 1, "3"), 0, 0, 0)
-    seen: Any = SimpleNamespace(last=last, is_drained=False)
-    assert ownership.owner_to_join(OwnershipRecord("blue", desired, state), step, seen) == owner
+    seen: Any = SimpleNamespace(last=LOG, is_drained=False)
+    assert ownership.owner_to_join(record, step, seen) == owner
 
 
-@pytest.mark.parametrize(("generation", "step"), [(5, Begin), (6, ClaimAfter)])
-def test_a_guests_members_claim_only_with_a_higher_generation_than_the_last_owners(generation: int, step: type) -> None:
-    release = Manifest(1, ManifestKind.RELEASE, RunInfo("theirs", "id", 5, "id", 1, "3"), 0, 0, 0)
-    record = OwnershipRecord("blue", STAND_BY, OwnershipState.GUEST, RunInfo("ours", "id", generation, "id", 1, "3"))
-    seen: Any = SimpleNamespace(last=release, is_drained=False, has_asked=False)
-    assert isinstance(next_step(record, seen), step)
+def test_a_take_over_lasts_until_it_is_fulfilled_or_withdrawn() -> None:
+    records = blue(CALL, CLIENT), blue(STAND_BY, GUEST), blue(STAND_BY, OWNER), blue(RECOVER)
+    assert [ownership.requested(each, "", OWN) for each in records] == [OWN, OWN, STAND_BY, RECOVER]
+    assert [ownership.requested(each, "", STAND_BY) for each in records] == [STAND_BY] * 3 + [RECOVER]
+    failures = (CLIENT, CALL), (OWNER, CALL), (CLIENT, STAND_BY)
+    assert [ownership.withdrawn(blue(OWN, state), OWN, was) for state, was in failures] == [CALL, STAND_BY, STAND_BY]
+    assert [ownership.is_fulfilled(each, "", OWN) for each in records] == [False, False, True, False]
 
 
-@pytest.mark.parametrize(
-    ("earlier", "state", "left"),
-    [
-        (CALL, OwnershipState.CLIENT, CALL),
-        (CALL, OwnershipState.OWNER, STAND_BY),
-        (STAND_BY, OwnershipState.CLIENT, STAND_BY),
-    ],
-)
-def test_a_failed_take_over_is_withdrawn(earlier: DesiredState, state: OwnershipState, left: DesiredState) -> None:
-    assert ownership.withdrawn(OwnershipRecord("blue", DesiredState.OWN, state), DesiredState.OWN, earlier) is left
+def test_a_shutdown_is_taken_back_only_before_the_release_or_while_it_waits_for_holders() -> None:
+    requests = (Reason.HOLDERS, None), (Reason.HOLDERS, CALL), (Reason.SUCCESSOR, None)
+    assert [ownership.requested(blue(LEAVE, CLIENT), *each) for each in requests] == [STAND_BY, CALL, LEAVE]
+    assert [ownership.withdrawn(blue(LEAVE, each), LEAVE, OWN) for each in (OWNER, RELEASING)] == [STAND_BY, LEAVE]
 
 
-def test_a_released_archive_is_left_to_a_successor_that_still_loads() -> None:
-    release = Manifest(1, ManifestKind.RELEASE, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0, successor=GUEST)
-    seen: Any = SimpleNamespace(last=release, is_silent=True, successor_is_busy=True)
-    assert next_step(OwnershipRecord("blue", STAND_BY), seen) == Wait(Reason.SUCCESSOR)
+def test_what_a_cluster_records_before_a_step() -> None:
+    assert ownership.begun(blue(OWN), Begin(GUEST, "id", Secret.ASKED), OURS, LOG) == blue(OWN, GUEST)
+    assert ownership.after(blue(CALL, CLIENT), End()).has_left
+    assert not any(each.has_left for each in (blue(CALL, CLIENT), blue(LEAVE, OWNER)))
 
 
-@pytest.mark.parametrize(
-    ("kind", "has_disks", "source"),
-    [
-        (ManifestKind.LOG, True, Source.DISKS),
-        (ManifestKind.LOG, False, Source.ARCHIVE),
-        (ManifestKind.RELEASE, True, Source.ARCHIVE),
-    ],
-)
-def test_a_start_prefers_the_disks_unless_the_archive_is_known_to_have_everything(
-    kind: ManifestKind, has_disks: bool, source: Source
-) -> None:
-    last = Manifest(1, kind, RunInfo("run", "id", 0, "id", 1, "3"), 0, 0, 0)
-    seen: Any = SimpleNamespace(last=last, is_silent=True, owner_answers=False, is_drained=False, has_disks=has_disks)
-    step = next_step(OwnershipRecord("blue", STAND_BY), seen)
-    assert isinstance(step, Begin)
-    assert step.source is source
-
-
-@pytest.mark.parametrize(("desired", "step"), [(CALL, Wait(Reason.VACANCY)), (DesiredState.LEAVE, End())])
-def test_a_client_of_an_archive_without_an_owner_waits_for_one_unless_it_is_leaving(
-    desired: DesiredState, step: Any
-) -> None:
-    seen: Any = SimpleNamespace(last=None, holds_here=True, has_asked=False)
-    record = OwnershipRecord("blue", desired, OwnershipState.CLIENT, remote_owner=RemoteOwner("green", ()))
-    assert next_step(record, seen) == step
-
-
-def test_a_new_guest_calls_the_owner_from_which_it_has_the_secret() -> None:
-    owner = RunInfo("theirs", "id", 0, "id", 1, "3")
-    last = Manifest(1, ManifestKind.LOG, owner, 0, 0, 0, members=REGISTRY)
-    step = Begin(OwnershipState.GUEST, "id", Secret.ASKED)
-    record = ownership.begun(OwnershipRecord("blue", STAND_BY), step, owner, last)
-    assert record.remote_owner == RemoteOwner("theirs", REGISTRY)
-
-
-@pytest.mark.parametrize("desired", [DesiredState.RECOVER, STAND_BY])
-def test_a_drained_cluster_refuses_to_recover_or_to_start(desired: DesiredState) -> None:
-    seen: Any = SimpleNamespace(last=None, is_drained=True)
-    assert next_step(OwnershipRecord("blue", desired), seen) == End(Ending.DRAINED)
-
-
-@pytest.mark.parametrize(("writer", "step"), [("deposed", ClaimAfter(2)), ("another", FAILED), (None, FAILED)])
-def test_a_recovery_claims_after_a_late_manifest_only_if_the_deposed_run_has_written_it(
-    writer: str | None, step: Any
-) -> None:
-    last = writer and Manifest(2, ManifestKind.LOG, RunInfo(writer, "id", 0, "id", 1, "3"), 0, 0, 0)
-    seen: Any = SimpleNamespace(last=last, is_drained=False)
-    record = OwnershipRecord("blue", DesiredState.RECOVER, OwnershipState.CLAIMING, after_manifest=1, deposed="deposed")
-    assert next_step(record, seen) == step
-
-
-def test_a_cluster_that_holds_nothing_leaves_without_the_bucket() -> None:
-    seen: Any = SimpleNamespace(holds_here=False, has_asked=False)
-    record = OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.GUEST, remote_owner=RemoteOwner("green", ()))
-    assert next_step(record, seen) == End()
-
-
-def test_a_cluster_that_has_missed_its_own_release_follows_the_successor_before_it_leaves() -> None:
-    run = RunInfo("run", "id", 0, "id", 1, "3")
-    release = Manifest(1, ManifestKind.RELEASE, run, 0, 0, 0, successor=Successor("green", "guest", REGISTRY))
-    seen: Any = SimpleNamespace(last=release, is_silent=False, has_asked=False)
-    record = OwnershipRecord("blue", DesiredState.LEAVE, OwnershipState.CLIENT, run)
-    assert next_step(record, seen) == Follow(RemoteOwner("guest", REGISTRY))
+@pytest.mark.parametrize("state", OwnershipState)
+def test_a_cluster_needs_the_bucket_and_holds_up_a_drain_as_long_as_it_has_members(state: OwnershipState) -> None:
+    holds_up = [ownership.holds_up_drain(blue(STAND_BY, state), is_drained) for is_drained in (True, False)]
+    assert holds_up == [state is not CLIENT, state is RELEASING]
+    assert [Begin(state, "id", each).needs_manifest for each in Secret] == [state is not CLIENT, True, True]

@@ -94,3 +94,32 @@ def test_a_manifest_waits_for_its_turn_unless_somebody_waits_for_its_snapshot(is
     assert writing.upload()
     due = [writing.writer.is_manifest_due(writing.replica, writing.cluster.now_s + later_s) for later_s in (0, 1.5)]
     assert due == [is_wanted, True]
+
+
+def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snapshot() -> None:
+    writing = Writing()
+    writer, now_s, last = writing.writer, writing.cluster.now_s, writing.manifest()
+    writer.flushed_slot = last.next_slot
+    for missing, pause_s, checked_slot in ((None, 1, NO_STATE), ([], 30, last.next_slot)):
+        writer.checked(last, missing, 0.0)
+        assert [writer.is_check_due(each) for each in (pause_s - 0.1, pause_s)] == [False, True]
+        assert writer.checked_slot == checked_slot
+    assert (writer.is_behind(writing.replica), writer.progress_at_s) == (False, now_s)
+    writer.checked(last, [1], 0.0)
+    assert (writer.is_behind(writing.replica), writer.is_check_due(now_s)) == (True, False)
+    assert writing.upload()
+    assert (writing.manifest().follows_gap, writer.next_slot) == (False, last.next_slot)
+
+
+@pytest.mark.parametrize(("ensemble", "disks"), [("here", "others"), ("here", "disks"), ("recovered", "others")])
+@pytest.mark.parametrize("has_stopped", [False, True])
+def test_another_owner_ends_all_writes_and_may_show_a_release(ensemble: str, disks: str, has_stopped: bool) -> None:
+    writing = Writing()
+    writer = writing.writer
+    claim = Manifest(2, ManifestKind.CLAIM, RunInfo("next", ensemble, 1, disks, 1, "3"), 0, 0, 0)
+    writer.has_stopped = has_stopped
+    writer.found(claim, is_whole=True, was_writing=True)
+    writer.follow(0)
+    assert (writer.successor, writer.next_slot, writer.progress_at_s) == (claim, NO_STATE, None)
+    assert not any((writer.has_written, writer.is_manifest_due(writing.replica, 1000.0), writing.upload()))
+    assert writer.is_released == (has_stopped and (ensemble, disks) == ("here", "others"))

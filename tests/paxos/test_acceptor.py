@@ -42,29 +42,16 @@ def test_a_pvalue_is_accepted_in_the_promised_ballot_or_a_higher_one() -> None:
     assert answers(one, P2a(0, LOW, 0, b"low")) == [P2b(0, LOW, MIDDLE, 0)]
     assert answers(one, P2a(0, MIDDLE, 0, b"middle")) == [P2b(0, MIDDLE, MIDDLE, 0)]
     assert answers(one, P2a(0, HIGH, 0, b"high")) == [P2b(0, HIGH, HIGH, 0)]
+    assert answers(one, P1a(view(), MIDDLE, 0)) == [P1b(0, MIDDLE, HIGH, 0, (), None, 0)], "an acceptance is a promise"
     assert answers(one, P1a(view(), HIGH, 0)) == [P1b(0, HIGH, HIGH, 0, (PValue(HIGH, 0, b"high"),), None, 0)]
 
 
-def test_accepting_a_pvalue_promises_its_ballot() -> None:
-    one = joined()
-    answers(one, P2a(0, HIGH, 0, b"high"))
-    assert answers(one, P1a(view(), MIDDLE, 0)) == [P1b(0, MIDDLE, HIGH, 0, (), None, 0)]
-
-
-def test_p1b_lists_the_highest_ballot_of_each_slot() -> None:
-    one = joined()
+@pytest.mark.parametrize("from_slot", [0, 1, 2])
+def test_p1b_lists_the_highest_ballot_of_each_slot_that_was_asked_for(from_slot: int) -> None:
+    one, highest = joined(), (PValue(LOW, 0, b"a"), PValue(MIDDLE, 1, b"c"))[from_slot:]
     for number, slot, value in ((LOW, 0, b"a"), (LOW, 1, b"b"), (MIDDLE, 1, b"c")):
         answers(one, P2a(0, number, slot, value))
-    assert answers(one, P1a(view(), HIGH, 0)) == [
-        P1b(0, HIGH, HIGH, 0, (PValue(LOW, 0, b"a"), PValue(MIDDLE, 1, b"c")), None, 0)
-    ]
-
-
-def test_p1b_begins_at_the_slot_that_was_asked_for() -> None:
-    one = joined()
-    for slot in range(3):
-        answers(one, P2a(0, LOW, slot, b"v%d" % slot))
-    assert answers(one, P1a(view(), HIGH, 2)) == [P1b(0, HIGH, HIGH, 2, (PValue(LOW, 2, b"v2"),), None, 0)]
+    assert answers(one, P1a(view(), HIGH, from_slot)) == [P1b(0, HIGH, HIGH, from_slot, highest, None, 0)]
 
 
 def test_answers_come_with_the_records_to_persist_first() -> None:
@@ -203,14 +190,15 @@ def restored(records: list[Record]) -> Acceptor:
     return one
 
 
-def test_durable_records_restore_the_acceptor() -> None:
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_durable_records_restore_the_acceptor(is_compacted: bool) -> None:
     one = Acceptor(acceptor(0), page_bytes=1000)
     one.receive(replica(0), P1a(view(), LOW, 0))
     one.receive(replica(0), P2a(0, LOW, 0, b"a"))
     one.receive(replica(1), P2a(0, MIDDLE, 0, b"b"))
     one.receive(replica(1), P1a(view(), HIGH, 0))
     restored = Acceptor(acceptor(0), page_bytes=1000)
-    restored.restore(one.outputs.take().persist)
+    restored.restore(one.records() if is_compacted else one.outputs.take().persist)
     assert restored.view == view()
     assert answers(restored, P1a(view(), MIDDLE, 0)) == [P1b(0, MIDDLE, HIGH, 0, (), None, 0)]
     assert answers(restored, P1a(view(), HIGH, 0)) == [P1b(0, HIGH, HIGH, 0, (PValue(MIDDLE, 0, b"b"),), None, 0)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from concoord_ray.paxos.election import Candidacy
 from concoord_ray.paxos.messages import CatchUp, Decisions, Following, Heartbeat, Ping, Pong
 from concoord_ray.paxos.replica import Replica
 from tests.paxos.pieces import CONFIG, acceptor, ballot, follower, replica, sent
@@ -61,14 +62,8 @@ def test_followers_name_their_leader_to_replicas_that_ask() -> None:
     assert sent(one.outputs) == [(replica(2), Following(0, ballot(3, 1)))]
     one.receive(replica(1), CatchUp(0, 0), 1.1)
     assert sent(one.outputs) == [], "the leader knows"
-
-
-def test_followers_do_not_name_a_leader_that_has_fallen_silent() -> None:
-    one = follower(0)
-    heartbeat_of_leader(one, 1.0)
-    one.outputs.take()
     one.receive(replica(2), CatchUp(0, 0), 1.0 + 5 * BEAT_S)
-    assert sent(one.outputs) == []
+    assert sent(one.outputs) == [], "the leader has fallen silent"
 
 
 def silent() -> tuple[Replica, float, int]:
@@ -90,6 +85,7 @@ def test_a_leader_that_another_follower_hears_is_not_deposed() -> None:
     one.receive(replica(2), Following(0, ballot(3, 1)), now_s + 0.01)
     one.tick(now_s + BEAT_S)
     assert not one.leader.is_scouting
+    assert one.election.candidacy is Candidacy.FOLLOWER
     assert one.election.deadline_s >= now_s + CONFIG.election_timeout_s
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from collections.abc import Iterator
 
 import pytest
 
@@ -16,25 +17,15 @@ def election(index: int = 0, seed: int = 0) -> LeaderElection:
     return LeaderElection(replica(index), CONFIG, rng=random.Random(seed), now_s=0.0)
 
 
-def test_timeouts_are_drawn_between_one_and_two_election_timeouts() -> None:
-    one = election()
-    drawn = set()
-    for _ in range(100):
-        one.wait(10.0)
-        assert 11.0 <= one.deadline_s < 12.0
-        drawn.add(one.deadline_s)
-    assert len(drawn) > 50
+def test_timeouts_are_drawn_from_the_seed_between_one_and_two_election_timeouts() -> None:
+    def draws(one: LeaderElection) -> Iterator[float]:
+        for _ in range(100):
+            one.wait(10.0)
+            yield one.deadline_s
 
-
-def test_the_same_seed_draws_the_same_timeouts() -> None:
-    def draws(one: LeaderElection) -> list[float]:
-        drawn = []
-        for _ in range(5):
-            one.wait(0.0)
-            drawn.append(one.deadline_s)
-        return drawn
-
-    assert draws(election(seed=3)) == draws(election(seed=3)) != draws(election(seed=4))
+    drawn, again, other = (set(draws(election(seed=seed))) for seed in (3, 3, 4))
+    assert drawn == again != other
+    assert 11.0 <= min(drawn) < max(drawn) - 0.9 < 11.1
 
 
 @pytest.mark.parametrize(("behind", "line"), [(-1, [0, 1, 2]), (0, [1, 2, 0]), (1, [2, 0, 1]), (2, [0, 1, 2])])
@@ -60,10 +51,22 @@ def test_the_next_ballot_is_above_all_ballots_seen() -> None:
 
 def test_a_follower_follows_the_leader_with_the_highest_ballot() -> None:
     one = election()
+    one.become_candidate(0.0)
     one.follow(replica(1), ballot(5, 1), 0.0)
     one.follow(replica(2), ballot(4, 2), 0.0)
     assert one.leader_ballot == ballot(5, 1)
     assert one.candidacy is Candidacy.FOLLOWER
+
+
+@pytest.mark.parametrize("obstacle", ["", "no leader", "a silent leader", "a candidacy", "a lag"])
+def test_a_follower_tries_to_lead_once_clients_have_missed_its_leader_for_half_a_timeout(obstacle: str) -> None:
+    one, tries = election(), []
+    one.follow(None if obstacle == "no leader" else replica(1), ballot(1, 1), 0.0)
+    one.candidacy = Candidacy.SCOUT if obstacle == "a candidacy" else one.candidacy
+    for next_slot, now_s in enumerate((10, 10.4, 10.5, 13, 13.1), 5):  # The last probe is too late to count with these.
+        one.heard_at_s = now_s - (obstacle == "a silent leader")
+        tries.append(one.probed(next_slot, 5 - (obstacle == "a lag"), now_s))
+    assert tries == [False, False, not obstacle, not obstacle, False]
 
 
 def test_the_time_to_a_majority_is_known_from_six_seconds_of_quickest_rounds_until_three_seconds_later() -> None:

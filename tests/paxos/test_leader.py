@@ -23,6 +23,10 @@ from tests.paxos.pieces import (
 )
 
 B1, B2, B3, B4, MINE = ballot(1, 2), ballot(2), ballot(3, 1), ballot(4), ballot(9)
+#: Two of five acceptors answer repeatedly, all answer other ballots, and members outside the view answer this one.
+NO_MAJORITY = [(acceptor(index), MINE) for index in (0, 0, 1, 1, 0)]
+NO_MAJORITY += [(acceptor(index), other) for index in range(5) for other in (B4, ballot(10, 1))]
+NO_MAJORITY += [(stranger, MINE) for stranger in (acceptor(2, incarnation=1), acceptor(7), replica(2))]
 
 
 def leading(number: Ballot = MINE, acceptors: int = 3) -> Leader:
@@ -51,10 +55,10 @@ def test_the_value_of_the_highest_ballot_is_proposed_again(order: tuple[int, int
     assert proposals(leader) == {slot: names[max(ballots[slot][i] for i in order)] for slot in (0, 1)}
 
 
-def test_phase_2_starts_only_after_a_majority_of_distinct_acceptors() -> None:
+def test_phase_2_starts_only_after_a_majority_of_the_view_has_promised_this_ballot() -> None:
     leader = scouting(MINE, acceptors=5)
-    for source in (0, 0, 1, 1, 0):
-        assert not leader.receive_p1b(acceptor(source), promise(MINE), no_decisions, 0.0)
+    for source, number in NO_MAJORITY:
+        assert not leader.receive_p1b(source, promise(number), no_decisions, 0.0)
     assert leader.is_scouting
     assert leader.receive_p1b(acceptor(2), promise(MINE), no_decisions, 0.0)
     assert leader.is_leading
@@ -69,21 +73,6 @@ def test_a_promise_counts_once_all_its_pages_have_arrived() -> None:
     assert not leader.receive_p1b(acceptor(0), repeated, no_decisions, 0.0)
     assert leader.receive_p1b(acceptor(0), promise(MINE, (B1, 4, b"b"), from_slot=4), no_decisions, 0.0)
     assert proposals(leader) == {0: b"a", 1: NOOP, 2: NOOP, 3: NOOP, 4: b"b"}
-
-
-def test_promises_of_other_ballots_are_ignored() -> None:
-    leader = scouting(MINE)
-    for other in (B1, ballot(10, 1)):
-        for source in range(3):
-            assert not leader.receive_p1b(acceptor(source), promise(other), no_decisions, 0.0)
-    assert leader.is_scouting
-
-
-def test_promises_from_outside_the_view_are_ignored() -> None:
-    leader = scouting(MINE)
-    for stranger in (acceptor(1, incarnation=1), acceptor(7), replica(1)):
-        assert not leader.receive_p1b(stranger, promise(MINE), no_decisions, 0.0)
-    assert not leader.receive_p1b(acceptor(0), promise(MINE), no_decisions, 0.0)
 
 
 def test_the_refusal_of_an_earlier_scout_is_not_a_promise() -> None:
@@ -126,36 +115,13 @@ def test_decided_slots_are_not_proposed_again() -> None:
     assert leader.propose(b"d", 0.0) == 3
 
 
-def test_a_slot_is_decided_by_a_majority_of_distinct_acceptors() -> None:
+def test_a_slot_is_decided_once_when_a_majority_of_the_view_has_accepted_this_ballot() -> None:
     leader = leading(acceptors=5)
     slot = leader.propose(b"v", 0.0)
-    for source in (0, 1, 0, 1, 0):
-        assert leader.receive_p2b(acceptor(source), acceptance(MINE, slot)) is None
+    for source, number in NO_MAJORITY:
+        assert leader.receive_p2b(source, acceptance(number, slot)) is None
     assert leader.receive_p2b(acceptor(2), acceptance(MINE, slot)) == Decided(slot, b"v")
-
-
-def test_a_duplicate_p2b_is_not_counted_twice() -> None:
-    leader = leading()
-    slot = leader.propose(b"v", 0.0)
-    assert leader.receive_p2b(acceptor(0), acceptance(MINE, slot)) is None
-    assert leader.receive_p2b(acceptor(0), acceptance(MINE, slot)) is None
-    assert leader.receive_p2b(acceptor(1), acceptance(MINE, slot)) == Decided(slot, b"v")
-    assert leader.receive_p2b(acceptor(2), acceptance(MINE, slot)) is None
-
-
-def test_acceptances_from_outside_the_view_are_ignored() -> None:
-    leader = leading()
-    slot = leader.propose(b"v", 0.0)
-    assert leader.receive_p2b(acceptor(0), acceptance(MINE, slot)) is None
-    for stranger in (acceptor(0, incarnation=1), acceptor(7), replica(1)):
-        assert leader.receive_p2b(stranger, acceptance(MINE, slot)) is None
-
-
-def test_acceptances_of_other_ballots_are_ignored() -> None:
-    leader = leading()
-    slot = leader.propose(b"v", 0.0)
-    for source in range(3):
-        assert leader.receive_p2b(acceptor(source), acceptance(B4, slot)) is None
+    assert leader.receive_p2b(acceptor(3), acceptance(MINE, slot)) is None
 
 
 def test_a_retired_leader_decides_nothing_and_starts_anew_with_its_next_ballot() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import random
 
+import pytest
 from msgspec.structs import replace
 
 from concoord_ray.paxos.log import Learner, Truncation
@@ -58,20 +59,11 @@ def lead(
     return now_s
 
 
-def test_a_new_leader_leaves_no_replica_out_that_answers() -> None:
-    one = leading()
-    assert replicas_proposed(one) == []
-    assert one.truncation.below == 0
-    lead(one, 0.0, 5 * PATIENCE, answering=(1, 2))
-    assert replicas_proposed(one) == []
-    assert one.truncation.below == 0
-
-
-def test_replicas_whose_connections_are_not_open_yet_stay_in_the_view() -> None:
-    one = leading(connected=())
-    now_s = lead(one, 0.0, PATIENCE // 2, answering=())
-    lead(one, now_s, 5 * PATIENCE, answering=(1, 2))
-    assert replicas_proposed(one) == []
+@pytest.mark.parametrize(("connected", "silent_beats"), [((1, 2), 0), ((), PATIENCE // 2)])
+def test_a_new_leader_leaves_no_replica_out_that_answers_soon(connected: tuple[int, ...], silent_beats: int) -> None:
+    one = leading(connected)
+    lead(one, lead(one, 0.0, silent_beats, answering=()), 5 * PATIENCE, answering=(1, 2))
+    assert (replicas_proposed(one), one.truncation.below) == ([], 0)
 
 
 def test_a_replica_silent_for_an_election_timeout_is_left_out() -> None:

@@ -55,8 +55,9 @@ def test_a_resize_to_one_replica_needs_a_snapshot_on_one_disk() -> None:
 
 
 def test_a_resize_needs_members_with_the_right_indices() -> None:
-    odd = View(1, (*view().acceptors[:2], view(acceptors=5).acceptors[4]), (0, 1, 3))
-    assert not is_reached(SIZE, -1, [(odd, 100)] * 3)
+    for acceptors, replicas in (((0, 1, 3), (0, 1, 2)), ((0, 1, 2), (0, 1, 3)), ((0, 1, 102), (0, 1, 102))):
+        odd = View(1, tuple(map(acceptor, acceptors)), replicas)
+        assert is_reached(SIZE, -1, [(odd, 100)] * 3) == (102 in replicas)
 
 
 # The view that the leader wants.

@@ -82,20 +82,11 @@ def test_a_candidate_first_asks_whether_it_reaches_a_majority() -> None:
     one.tick(0.0)
     assert {type(message) for _, message in sent(one.outputs)} == {Ping, CatchUp}
     assert one.election.candidacy is Candidacy.CANDIDATE
-    one.receive(acceptor(0), Pong(0, BOTTOM, 0, 0), 0.0)
-    one.receive(acceptor(0), Pong(0, BOTTOM, 0, 0), 0.0)
+    for no_majority in (acceptor(0), acceptor(1, incarnation=1), acceptor(1, incarnation=2), replica(1), acceptor(0)):
+        one.receive(no_majority, Pong(0, BOTTOM, 0, 0), 0.0)
     assert one.election.candidacy is Candidacy.CANDIDATE
     one.receive(acceptor(2), Pong(0, BOTTOM, 0, 0), 0.0)
     assert [message for _, message in sent(one.outputs)] == [P1a(view(), one.leader.ballot, 0)] * 3
-
-
-def test_acceptors_outside_the_view_do_not_count_for_a_majority() -> None:
-    one = follower()
-    one.tick(0.0)
-    for stranger in (acceptor(1, incarnation=1), acceptor(1, incarnation=2), replica(1)):
-        one.receive(stranger, Pong(0, BOTTOM, 0, 0), 0.0)
-    one.receive(acceptor(0), Pong(0, BOTTOM, 0, 0), 0.0)
-    assert one.election.candidacy is Candidacy.CANDIDATE
 
 
 def test_a_candidate_raises_its_ballot_above_all_it_has_heard_of() -> None:
@@ -146,23 +137,17 @@ def test_incarnations_use_different_ballots() -> None:
     assert len(set(lives)) == 3
 
 
-def test_the_replica_after_a_lost_leader_is_the_first_candidate() -> None:
-    deadlines = {}
-    for index in (0, 2):
-        one = follower(index)
-        one.receive(replica(1), Heartbeat(0, ballot(1, 1), 0, 0), 5.0)
-        assert one.election.deadline_s >= 5.0 + CONFIG.election_timeout_s
-        one.disconnected(replica(1), 6.0)
-        deadlines[index] = one.election.deadline_s
-    assert deadlines[2] == 6.0 < deadlines[0] < 6.0 + CONFIG.election_timeout_s
-
-
-def test_a_follower_keeps_its_leader_if_other_members_disconnect() -> None:
-    one = follower(2)
+@pytest.mark.parametrize(("index", "is_lagging", "place"), [(2, False, 0), (0, False, 1), (2, True, 2)])
+def test_the_replica_after_a_lost_leader_runs_first_unless_it_lags(index: int, is_lagging: bool, place: int) -> None:
+    one = follower(index)
     one.receive(replica(1), Heartbeat(0, ballot(1, 1), 0, 0), 5.0)
-    for other in (replica(0), replica(1, incarnation=1), acceptor(1)):
+    for other in (replica(2 - index), replica(1, incarnation=1), acceptor(1)):
         one.disconnected(other, 5.0)
     assert one.election.leader == replica(1)
+    assert one.election.deadline_s >= 5.0 + CONFIG.election_timeout_s
+    one.is_lagging = is_lagging
+    one.disconnected(replica(1), 6.0)
+    assert 6 + 0.1 * place <= one.election.deadline_s <= 6 + 0.2 * place
 
 
 @pytest.mark.parametrize(
@@ -247,18 +232,16 @@ def test_a_preempted_scout_gives_up_and_sends_no_heartbeats() -> None:
 # Deciding and learning.
 
 
-def test_decisions_are_sent_to_all_other_replicas_once_per_tick() -> None:
-    one = leader()
+def test_decisions_are_sent_to_the_current_incarnations_of_all_other_replicas_once_per_tick() -> None:
+    one, peers = leader(), (replica(1, incarnation=1), replica(2))
+    one.set_members((), (replica(0), *peers))
     decide(one, b"v")
     decide(one, b"w")
     one.tick(0.0)
-    outputs = one.outputs.take()
-    assert [(s.to, s.message) for s in outputs.send if isinstance(s.message, Decisions)] == [
-        ((replica(1), replica(2)), Decisions(0, 0, (b"v", b"w"), 2))
-    ]
-    assert outputs.decisions == [Decided(0, b"v"), Decided(1, b"w")]
+    assert one.outputs.decisions == [Decided(0, b"v"), Decided(1, b"w")]
+    assert sent_decisions(one) == [(peers, Decisions(0, 0, (b"v", b"w"), 2))]
     one.tick(0.0)
-    assert not [s for s in one.outputs.take().send if isinstance(s.message, Decisions)]
+    assert sent_decisions(one) == []
 
 
 def test_decisions_around_a_known_slot_are_sent_with_the_right_slots() -> None:
@@ -344,17 +327,6 @@ def test_answers_of_another_epoch_are_ignored() -> None:
         one.receive(acceptor(index), P2b(1, ballot(0), ballot(8, 1), slot), 0.0)
     assert one.is_leader
     assert one.learner.next_slot == 0
-
-
-def test_decisions_are_sent_to_the_current_incarnations() -> None:
-    one = leader()
-    one.set_members((), (replica(0), replica(1, incarnation=1), replica(2)))
-    decide(one, b"v")
-    one.tick(0.0)
-    assert {to for to, message in sent(one.outputs) if isinstance(message, Decisions)} == {
-        replica(1, incarnation=1),
-        replica(2),
-    }
 
 
 # Reads.
@@ -494,6 +466,43 @@ def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far
         assert sent(one.outputs)[0] == (replica(1), Progress(0, 0, 0, majority_s=majority_s, pace=0.5, keeps_up=True))
 
 
+@pytest.mark.parametrize(("applied_slot", "keeps_up"), [(6, False), (7, True)])
+def test_a_follower_says_whether_it_has_come_as_far_as_the_leader_lately(applied_slot: int, keeps_up: bool) -> None:
+    one, other = leader(), follower(1)
+    for one.truncation.applied_slot in range(5, 10):
+        one.tick(one.due_at_s)
+    *_, heartbeat = (each for _, each in sent(one.outputs) if isinstance(each, Heartbeat))
+    assert (heartbeat.applied_slot, heartbeat.recent_slot) == (9, 7)
+    other.truncation.applied_slot, other.is_slow = applied_slot, not keeps_up
+    other.receive(one.me, heartbeat, 1.0)
+    assert sent(other.outputs) == [(one.me, Progress(0, applied_slot, 0, keeps_up=keeps_up, is_slow=not keeps_up))]
+
+
+@pytest.mark.parametrize(
+    ("progress", "unanswered", "has_caught_up", "is_good_successor"),
+    [
+        (Progress(0, 9, 0), 3, True, True),
+        (Progress(1, 9, 0), 0, False, False),
+        (Progress(0, 8, 0), 0, False, False),
+        (Progress(0, 0, 0, keeps_up=True), 2, True, True),
+        (Progress(0, 0, 0, keeps_up=True), 3, False, False),
+        (Progress(0, 0, 0, is_slow=True), 0, False, True),
+    ],
+)
+def test_a_replica_has_caught_up_by_its_slot_or_by_its_recent_word(
+    progress: Progress, unanswered: int, has_caught_up: bool, is_good_successor: bool
+) -> None:
+    one = leader()
+    one.set_members(view().acceptors, (replica(1), replica(102)))
+    one.truncation.applied_slot = 9
+    for beat in range(4):
+        one.tick(one.due_at_s)
+        for peer in one.peers if beat == 3 - unanswered else ():
+            one.receive(peer, progress, 0.0)
+    assert one.lagging == ((2,) if has_caught_up else (1, 2))
+    assert one.membership._replica_for(2, one.view, one.truncation) == (102 if is_good_successor else 2)
+
+
 def test_only_a_leader_keeps_the_slowest_pace_that_is_asked_for() -> None:
     one = leader()
     for index, pace in ((1, 0.5), (2, 0.75)):
@@ -501,12 +510,3 @@ def test_only_a_leader_keeps_the_slowest_pace_that_is_asked_for() -> None:
     assert one.pace == 0.5
     one.abdicate(0.0)
     assert one.pace == 1
-
-
-@pytest.mark.parametrize("is_lagging", [False, True])
-def test_a_follower_that_lags_is_the_last_candidate(is_lagging: bool) -> None:
-    one = follower(2)
-    one.receive(replica(1), Heartbeat(0, ballot(1, 1), 0, 0), 0.0)
-    one.is_lagging = is_lagging
-    one.disconnected(replica(1), 1.0)
-    assert one.election.deadline_s >= 1.2 if is_lagging else one.election.deadline_s == 1

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from concoord_ray.errors import Diverged, ProtocolViolation
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import (
-    BOTTOM,
     Behind,
     CatchUp,
     Decided,
@@ -27,21 +26,9 @@ from concoord_ray.paxos.messages import (
 )
 from concoord_ray.paxos.replica import Replica
 from tests.paxos.pieces import acceptance, acceptor, ballot, follower, promise, replica, scouting, sent, sent_by, view
+from tests.paxos.test_replica import leader as leading
 
 SECOND = view(epoch=1, first_slot=1)
-
-
-def leading(index: int = 0, now_s: float = 0.0) -> Replica:
-    one = follower(index, now_s)
-    one.tick(now_s + index)
-    nonce = next(m.nonce for _, m in reversed(sent(one.outputs)) if isinstance(m, Ping))
-    for each in (0, 1):
-        one.receive(acceptor(each), Pong(0, BOTTOM, nonce, 0), now_s)
-    for each in (0, 1):
-        one.receive(acceptor(each), promise(one.leader.ballot), now_s)
-    assert one.is_leader
-    sent(one.outputs)
-    return one
 
 
 def accept(one: Replica, slot: int, *by: int) -> None:

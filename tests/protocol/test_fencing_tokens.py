@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 import concoord_ray as concoord
 from concoord_ray.protocol.fencing_tokens import next_generation, token_floor
 
-NOW_S = 1_800_000_000
+NOW_S, NOW_US = 1_800_000_000, 1_800_000_000 * 10**6
 
 
 @given(st.lists(st.tuples(st.floats(0, 1e11), st.integers(0, 10**6 - 1), st.booleans()), max_size=6))
@@ -21,20 +22,25 @@ def test_tokens_grow_and_keep_their_size_whatever_the_clock_does(runs: list[tupl
         assert 10**15 <= last_token < 2**53
 
 
-def test_a_clock_that_was_set_back_leaves_room_for_a_long_run() -> None:
-    first = next_generation(NOW_S)
-    assert first + 2 * 10**9 < next_generation(NOW_S - 60, [first]) < next_generation(NOW_S - 50, [first])
-
-
-def test_an_ensemble_that_is_made_again_goes_on_above_a_recovered_one() -> None:
-    assert next_generation(NOW_S + 2, [next_generation(NOW_S)]) < next_generation(NOW_S + 3)
-
-
-def test_the_large_tokens_of_earlier_releases_go_on() -> None:
-    last_token = (NOW_S << 31) + 10**9
-    assert token_floor(NOW_S) == NOW_S << 31
-    assert last_token < next_generation(NOW_S - 60, [NOW_S])
-    assert last_token < next_generation(NOW_S + 1, [0], last_token) < next_generation(NOW_S + 2, [NOW_S]) < 2**63
+@pytest.mark.parametrize(
+    ("wall_s", "known", "last_token", "generation"),
+    [
+        (NOW_S, [0, NOW_US - 2 * 10**6], 0, NOW_US),
+        (0, [], 0, 10**15),
+        (10**11, [], 0, 8 * 10**15),
+        # Lost calls may have drawn tokens. A clock that is not ahead cannot tell how long the last run has lasted.
+        (NOW_S, [], NOW_US - 1, NOW_US - 1 + 10**6),
+        (NOW_S, [NOW_US, 0], 0, NOW_US + 2**31 + NOW_US % 2**31),
+        # The large tokens of earlier releases go on.
+        (NOW_S, [NOW_S - 1], 0, NOW_S << 31),
+        (NOW_S, [0], 2**53, NOW_S << 31),
+        (NOW_S - 60, [NOW_S], 0, (NOW_S + 1) << 31),
+    ],
+)
+def test_a_generation_is_the_time_unless_that_is_too_low(
+    wall_s: int, known: list[int], last_token: int, generation: int
+) -> None:
+    assert next_generation(wall_s, known, last_token) == token_floor(generation) == generation
 
 
 def test_a_local_ensemble_has_the_tokens_of_a_real_one() -> None:

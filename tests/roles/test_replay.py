@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import (
@@ -101,14 +101,6 @@ def test_a_snapshot_and_overlapping_segments_are_replayed_up_to_a_time(log: Reco
     saved = saved.extended(segments, "a test")
     assert saved.next_slot == len(log.values)
     assert after_replay(client, saved.below(saved.next_slot - 2)).call(tally, "add") == 5
-
-
-@pytest.mark.parametrize(
-    ("segment", "text"), [(Segment("here", 2, (b"",)), "slots 0 to 1 are missing"), (Segment("other", 0, ()), "other")]
-)
-def test_a_gap_or_another_ensembles_segment_is_named(segment: Segment, text: str) -> None:
-    with pytest.raises(StorageCorrupt, match=f"the file.*{text}"):
-        SavedState("here").extended([segment], "the file")
 
 
 def test_a_crash_in_the_replay_costs_one_object_until_it_is_resumed_with_all_its_calls(

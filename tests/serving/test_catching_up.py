@@ -30,6 +30,7 @@ def test_a_follower_lags_after_a_second_of_being_behind_and_for_a_second_longer(
     one = Follower()
     assert one.hear(50, behind=1) == one.hear(10, behind=2) == (False, None, 1)
     assert one.hear(1, behind=2) == (True, None, 0.75)
+    assert not one.replica.is_slow
     one.hear(50, behind=2)
     assert one.hear(9, behind=1)[0]
     assert one.hear(1, behind=1) == (False, None, 1)
@@ -41,6 +42,7 @@ def test_a_slow_follower_soon_stops_setting_the_pace_and_earns_pauses_slowly(sta
     for _ in range(2):
         paces = [one.hear(1, behind=5)[2] for _ in range(400)]
         assert (min(paces), paces[-1]) == (0.25, 0.97)
+        assert one.replica.is_slow
         assert sum(1 - each for each in paces) / 10 == pytest.approx(allowed_s + 0.03 * 40, abs=0.15)
         one.hear(10_000, behind=0)
 

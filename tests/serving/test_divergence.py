@@ -21,13 +21,15 @@ from concoord_ray.protocol.commands import (
     FaultKind,
     FaultRecord,
     Outcome,
+    ReplyDigests,
     decode_batch,
 )
-from concoord_ray.protocol.executor_results import Applied, Reinstall
+from concoord_ray.protocol.executor_results import Applied, DigestReport, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.serving.divergence import Comparison
+from concoord_ray.serving.service import _DIGEST_BYTES
 from concoord_ray.serving.snapshot_transfer import Snapshot, StateKeeping
 from tests.machine.log import Log
 from tests.machine.test_reply_digests import Oracle
@@ -44,6 +46,16 @@ def test_successive_checkpoints_compare_all_objects() -> None:
         turns = [in_turn(range(1000), slot * step, 100) for slot in range(100)]
         assert {len(set(turn)) for turn in turns} == {100}
         assert len({number for turn in turns for number in turn}) == 1000
+
+
+def test_the_reports_of_the_last_eight_slots_since_a_fault_record_are_compared() -> None:
+    comparison = Comparison(replica(0))
+    comparison.begin_after(1)
+    assert not any(comparison.add(replica(index), DigestReport(1, (), bytes(index))) for index in (0, 1))
+    assert not any(comparison.add(replica(1), DigestReport(slot, (), b"other")) for slot in range(2, 11))
+    found = [comparison.add(replica(0), DigestReport(slot, (), b"own")) for slot in (2, 3)]
+    assert [each and each[0] for each in found] == [None, [replica(1)]]
+    assert "at slot 3 in the state of sessions, tokens or time" in str(found)
 
 
 # Clusters with a replica whose state diverges.
@@ -125,14 +137,21 @@ def test_digests_go_with_the_next_call_or_follow_within_two_ticks() -> None:
     assert not any(node.executor.state.unchecked or node.service.unchecked for node in cluster.nodes.values())
 
 
-def test_a_leader_logs_its_last_digests_before_it_ends_the_run() -> None:
-    cluster, client, careless = at_rest()
-    client.call(careless, "add")
-    leader = cluster.leader
-    leader.service.end(cluster.now_s)
-    cluster.run(1.0)
-    assert leader.service.replica.view.is_last
-    assert leader.executor.state.unchecked == {}
+def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_it_ends_the_run() -> None:
+    cluster = Cluster(Config(max_frame_bytes=64 << 10))
+    client, service, now_s = cluster.client(), cluster.leader.service, cluster.now_s
+    first, half = service.applied_slot, (cluster.config.max_frame_bytes - cluster.config.max_payload_bytes) // 2
+    sizes = [each * half // _DIGEST_BYTES for each in (1, 1, 1, 3, 1)]
+    replied = [ReplyDigests(first + at, dict.fromkeys(range(size), 0), {}) for at, size in enumerate(sizes)]
+    for digests in (replied, []):
+        service.executed(Applied(first, replied=digests, unchecked_slot=first + 1), now_s)
+    assert (service.checked_slot, service.is_at_rest(now_s)) == (first + 1, False)
+    service.end(now_s)
+    cluster.settle()
+    batches = [decode_batch(each.value) for each in service.replica.learner.page(first, 1 << 20)]
+    assert [list(each.replied) for each in batches] == [replied[1:3], replied[3:4], replied[4:], []]
+    service.receive_client(client.me, Request(entry_of(client, 8)), now_s)
+    assert (service.replica.view.is_last, service.to_clients) == (True, [(client.me, NotLeader(None, True))])
 
 
 @pytest.mark.parametrize("has_follower_drifted", [False, True])
@@ -180,19 +199,19 @@ def test_each_class_gets_its_own_note() -> None:
     assert sorted(note.rpartition(": ")[2] for note in notes(cluster)) == ["Careless.look.", "Oracle.__init__."]
 
 
-def test_an_object_that_differs_after_every_call_gets_one_note_and_ever_fewer_repairs() -> None:
+def test_a_lasting_difference_gets_one_note_and_ever_fewer_repairs(caplog: pytest.LogCaptureFixture) -> None:
     cluster, client, careless = at_rest()
     with patch.object(StateMachine, "restore", autospec=True, side_effect=StateMachine.restore) as restore:
         for _ in range(16):
             cluster.leader.executor.objects[careless].instance.total += 1
             client.call(careless, "drift", 9)
             cluster.run(1.2)
-    assert len(notes(cluster)) == 1
+    assert len(notes(cluster)) == caplog.text.count("have diverged") == 1
     assert 2 * 3 <= restore.call_count <= 2 * 5
 
 
 def test_a_follower_that_keeps_answering_differently_waits_longer_for_each_repair() -> None:
-    one, waits_s, now_s = follower(0), [], 0.0
+    one, waits_s, now_s = follower(0), [], 1000.0
     state, machine = StateKeeping(one, CONFIG), StateMachine("here")
     for pause_s in (0, 0, 0, 0, 0, 100):
         since_s = now_s + pause_s
@@ -205,6 +224,7 @@ def test_a_follower_that_keeps_answering_differently_waits_longer_for_each_repai
         machine.apply_batch(machine.next_slot, Batch(0, 0, ()))
         state.go_on_from(machine.snapshot(), now_s)
     assert [each / CONFIG.election_timeout_s for each in waits_s] == [1, 2, 4, 8, 8, 1]
+    assert "Careless.add of object 1 in slot 0 differs" in state.divergences["Careless.add"].text
 
 
 def test_a_timer_that_differs_is_named() -> None:

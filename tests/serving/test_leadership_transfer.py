@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Progress, TakeOver
-from concoord_ray.serving.leadership_transfer import SlowLink
+from concoord_ray.serving.leadership_transfer import SlowLink, Stall
 from tests.machine.log import calling
 from tests.paxos import pieces, test_replica
 from tests.support.cluster import Cluster, Node
@@ -35,6 +35,19 @@ def test_a_stuck_leader_hands_over_and_the_call_is_answered(
     assert cluster.leader is not old
     assert client.result(seq) == expected
     assert f"hands over to replica {cluster.leader.me.index}: its executor is stuck" in caplog.text
+
+
+def test_a_stuck_leader_waits_a_third_of_a_timeout_and_hands_over_to_the_furthest_replica() -> None:
+    one = test_replica.leader(config=replace(pieces.CONFIG, election_timeout_s=3.0))
+    stall, handed = Stall(one), []
+    stall.slot = one.leader.next_slot
+    assert stall.needs_slot
+    for now_s, slots in ((0, (2, 1)), (0.5, (0, 0)), (1, (2, 1)), (1.9, (2, 1)), (2, (2, 1))):
+        for index, slot in enumerate(slots, 1):
+            one.receive(pieces.replica(index), Progress(0, slot, 0), now_s)
+        stall.tick(now_s)
+        handed += [(now_s, to.index) for to, each in pieces.sent(one.outputs) if type(each) is TakeOver]
+    assert handed == [(2, 1)]
 
 
 def test_a_leader_stays_while_all_replicas_are_stuck() -> None:
@@ -73,6 +86,8 @@ def test_a_follower_lags_until_it_has_executed_what_the_leader_had_a_moment_ago(
     client.call(counter, "increment")
     cluster.run(0.5)
     assert leader.lagging == (2,)
+    cluster.run(1.0)
+    assert cluster.nodes[2].service.replica.is_lagging
     cluster.nodes[2].is_stuck = False
     cluster.run(0.2)
     assert not leader.lagging
@@ -148,3 +163,13 @@ def test_a_pause_ends_if_the_leader_cannot_hand_over_or_need_not(obstacle: str) 
     assert not far.replica.may_confirm
     own_s, ends_at_s = (0.2, 6.125) if obstacle == "a quick ping" else (0.25, 9.875)
     assert far.run(6, own_s) == [(ends_at_s, False)]
+
+
+def test_calls_wait_for_the_end_of_a_pause() -> None:
+    cluster = Cluster()
+    client = cluster.client()
+    seq, cluster.leader.service.replica.is_pausing = client.submit(calling(client.create(Counter), "increment")), True
+    cluster.settle()
+    assert seq not in client.ended
+    cluster.run(0.1)
+    assert client.result(seq) == 1

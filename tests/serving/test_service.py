@@ -11,6 +11,7 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, decode_batch, encode_message
+from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.runtime.context import current, now
 from concoord_ray.runtime.methods import readonly
@@ -92,28 +93,15 @@ def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPat
         assert len(entries) == 1 or sum(len(entry.command) for entry in entries) <= 400
 
 
-def test_a_command_too_large_for_the_log_is_refused_before_it_is_proposed() -> None:
-    """Otherwise every leader in turn would fail to propose it."""
-    cluster = Cluster(Config(max_frame_bytes=64 << 10))
-    client = cluster.client()
-    register = client.create(Register)
-    service = cluster.leader.service
-    command = encode_message(calling(register, "append", "x" * (64 << 10)))
-    service.receive_client(client.me, Request(entry_of(client, 77, command)), cluster.now_s)
-    ((to, reply),) = service.to_clients
-    assert to == client.me
-    assert isinstance(reply, Reply)
-    assert refused(reply) == "FrameTooLarge"
-    assert client.call(register, "append", "small") == 1
-
-
 @pytest.mark.parametrize("excess", [0, 1])
-def test_the_largest_command_has_max_payload_bytes(excess: int) -> None:
+def test_a_command_above_max_payload_bytes_is_refused_before_it_is_proposed(excess: int) -> None:
+    """Otherwise every leader in turn would fail to propose it."""
     cluster = Cluster(Config(max_frame_bytes=64 << 10))
     client, service = cluster.client(), cluster.leader.service
     size_bytes = cluster.config.max_payload_bytes - service_module.size_of(entry_of(client, 77)) + excess
     service.receive_client(client.me, Request(entry_of(client, 77, bytes(size_bytes))), cluster.now_s)
-    assert len(service.to_clients) == excess
+    refusals = [(to, isinstance(each, Reply) and refused(each)) for to, each in service.to_clients]
+    assert (refusals, service.wants_flush()) == ([(client.me, "FrameTooLarge")] * excess, not excess)
 
 
 def test_a_result_too_large_for_a_frame_is_refused() -> None:
@@ -331,16 +319,6 @@ def test_followers_redirect_clients_to_the_leader(cluster: Cluster, client: Clie
     assert follower.service.to_clients == [(client.me, NotLeader(leader.me.index, True))]
 
 
-def test_routes_are_dropped_with_the_answer(cluster: Cluster, client: Client, counter: int) -> None:
-    for _ in range(20):
-        client.call(counter, "increment")
-        client.read(counter, "getvalue")
-    cluster.run(1.0)
-    service = cluster.leader.service
-    assert service._routes == {}
-    assert len(service.readings.unanswered) == 0
-
-
 def test_a_leader_that_steps_down_forgets_the_commands_that_it_has_not_proposed() -> None:
     """Their clients send them to the next leader, or have given them up."""
     cluster = Cluster(SMALL)
@@ -440,20 +418,15 @@ def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads(cluster: Clu
     assert client.read(counter, "getvalue") == 1
 
 
-def test_reads_see_all_answered_writes(cluster: Cluster, client: Client, counter: int) -> None:
+def test_reads_see_all_writes_and_leave_no_trace(cluster: Cluster, client: Client, counter: int) -> None:
     for value in range(1, 6):
         assert client.call(counter, "increment") == value
         assert client.read(counter, "getvalue") == value
+    assert (cluster.leader.service._routes, len(cluster.leader.service.readings.unanswered)) == ({}, 0)
     cluster.kill(cluster.leader.me.index)
     cluster.run(3.0)
-    assert client.read(counter, "getvalue") == 5
-
-
-def test_reads_use_no_slot(cluster: Cluster, client: Client, counter: int) -> None:
-    cluster.run(1.0)
     before = cluster.leader.executor.next_slot
-    for _ in range(5):
-        client.read(counter, "getvalue")
+    assert client.read(counter, "getvalue") == 5
     assert cluster.leader.executor.next_slot == before
 
 
@@ -508,14 +481,18 @@ def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record(cluster
     """A follower's may have its cause on that follower's node, so the leader tries a snapshot first."""
     fault = FaultRecord((1,), "__getstate__", "raised", kind=FaultKind.PICKLING)
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
+    cluster.client().create(Counter)
     state = cluster.leader.service.state
     state.receive(follower.me, fault, cluster.now_s)
     assert (state.wants_trial, state.fault_records.take_due(cluster.now_s)) == (True, ())
     state.failed(str(fault), [fault], cluster.now_s)
-    assert (state.wants_trial, [each.objects for each in state.fault_records.take_due(cluster.now_s)]) == (
-        False,
-        [(1,)],
-    )
+    service, slot, wants_trial = cluster.leader.service, cluster.leader.executor.next_slot, state.wants_trial
+    service.executed(Applied(slot, last_token=7, crowded=(3,)), cluster.now_s)
+    service.propose_fault_records(cluster.now_s, 0)
+    cluster.settle()
+    (batch,) = (decode_batch(each.value) for each in service.replica.learner.page(slot, 1 << 20))
+    assert (wants_trial, [each.objects for each in batch.fault_records]) == (False, [(1,)])
+    assert (batch.last_token, batch.crowded, batch.applied_below, batch.checked_slots) == (7, (3,), 2, 1)
 
 
 # Time and leases.
@@ -621,6 +598,8 @@ def test_waits_time_out_in_an_idle_ensemble(cluster: Cluster, client: Client) ->
     cluster.settle()
     cluster.run(0.4)
     assert [seq in client.ended for seq in seqs] == [True, False]
+    waits_s = [node.service.next_deadline_in_s(cluster.now_s) for node in cluster.nodes.values()]
+    assert waits_s == [pytest.approx(0.1) if node is cluster.leader else None for node in cluster.nodes.values()]
     while seqs[1] not in client.ended:
         cluster.run(0.02)
         assert cluster.now_s - started_s < 1.0

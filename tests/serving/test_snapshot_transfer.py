@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import Learner
-from concoord_ray.paxos.messages import Progress, SnapshotChunk, SnapshotComing, SnapshotPull
+from concoord_ray.paxos.messages import Behind, Progress, SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import FaultRecord
+from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 from concoord_ray.serving import snapshot_transfer
 from concoord_ray.serving.snapshot_transfer import (
@@ -21,8 +25,9 @@ from concoord_ray.serving.snapshot_transfer import (
     SnapshotSource,
     StateKeeping,
     Trials,
+    of_no_use,
 )
-from tests.paxos.pieces import NOOP, replica, view
+from tests.paxos.pieces import NOOP, ballot, replica, sent, view
 
 CONFIG = Config()
 ME, ONE, OTHER = replica(0), replica(1), replica(2)
@@ -59,8 +64,8 @@ def transferred(sink: SnapshotSink, sources: dict[int, SnapshotSource], loss: fl
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.3, 0.5])
-def test_a_snapshot_arrives_whole(loss: float) -> None:
-    assert transferred(SnapshotSink(CONFIG), {1: source()}, loss) == WHOLE
+def test_a_snapshot_arrives_whole_even_if_the_first_source_never_sends_one(loss: float) -> None:
+    assert transferred(SnapshotSink(CONFIG), {1: SnapshotSource(), 2: source()}, loss) == WHOLE
 
 
 def test_a_snapshot_is_taken_on_request_and_dropped_without_requests() -> None:
@@ -76,11 +81,9 @@ def test_a_snapshot_is_taken_on_request_and_dropped_without_requests() -> None:
     assert one.is_wanted
 
 
-def test_a_snapshot_older_than_the_log_is_not_sent() -> None:
-    """A replica restored from it would lack slots that have been dropped from the log."""
-    one = source()
-    assert one.pull(ME, SnapshotPull(3, -1, 0), 51, 80, 1.0) == SnapshotComing(3)
-    assert one.is_wanted
+@pytest.mark.parametrize(("above", "first_slot", "is_sent"), [(49, 50, True), (50, 0, False), (3, 51, False)])
+def test_a_held_snapshot_must_help_and_reach_the_log(above: int, first_slot: int, is_sent: bool) -> None:
+    assert isinstance(source().pull(ME, SnapshotPull(above, -1, 0), first_slot, 80, 1.0), SnapshotChunk) == is_sent
 
 
 def test_another_source_is_asked_if_the_first_has_no_newer_state() -> None:
@@ -93,11 +96,6 @@ def test_another_source_is_asked_if_the_first_has_no_newer_state() -> None:
     assert sink.receive(ONE, answer, 7, 0.0) == (None, [])
     ((to, _),) = sink.tick(7, (ONE, OTHER), 0.02)
     assert to == OTHER
-
-
-def test_a_silent_source_is_replaced_by_another() -> None:
-    silent = SnapshotSource()
-    assert transferred(SnapshotSink(CONFIG), {1: silent, 2: source()}, 0.0) == WHOLE
 
 
 def begun(sink: SnapshotSink, one: SnapshotSource) -> SnapshotPull:
@@ -159,16 +157,11 @@ def test_a_source_that_is_taking_a_snapshot_is_given_time() -> None:
     assert asked == {ONE, OTHER}
 
 
-def test_chunks_of_another_source_or_offset_are_ignored() -> None:
+def test_chunks_of_another_source_or_offset_or_beyond_the_announced_size_are_ignored() -> None:
     sink = SnapshotSink(CONFIG)
     sink.tick(0, (ONE,), 0.0)
     assert sink.receive(OTHER, SnapshotChunk(50, 1, 0, 95, bytes(10)), 0, 0.0) == (None, [])
     assert sink.receive(ONE, SnapshotChunk(50, 1, 20, 95, bytes(10)), 0, 0.0) == (None, [])
-
-
-def test_chunks_beyond_the_announced_size_are_ignored() -> None:
-    sink = SnapshotSink(CONFIG)
-    sink.tick(0, (ONE,), 0.0)
     assert sink.receive(ONE, SnapshotChunk(50, 1, 0, 15, bytes(10)), 0, 0.0)[1]
     assert sink.receive(ONE, SnapshotChunk(50, 1, 10, 15, bytes(10)), 0, 0.0) == (None, [])
     assert sink.receive(ONE, SnapshotChunk(50, 1, 10, 15, b""), 0, 0.0) == (None, [])
@@ -180,7 +173,7 @@ def test_chunks_beyond_the_announced_size_are_ignored() -> None:
 
 
 SCHEDULED = Config(snapshot_log_bytes=1000)
-EMPTY = Learner()
+EMPTY, MB = Learner(), 1 << 20
 
 
 def follower(applied_slot: int = 10, first_slot: int = 0) -> Replica:
@@ -191,64 +184,46 @@ def follower(applied_slot: int = 10, first_slot: int = 0) -> Replica:
     return one
 
 
-def leading(*others: int) -> Replica:
-    """Return a leader that hears from these replicas."""
-    one = follower()
-    one.leader.is_leading = True
-    for index in others:
+def is_due(**given: int) -> bool:
+    """Return whether a snapshot is due after one of slot 5. A full log has 80 MB, and 16,384 slots count for 1 MB."""
+    config = Config(snapshot_log_bytes=MB, max_log_bytes=80 * MB, storage="/data" if "storage" in given else "")
+    schedule, one = SnapshotSchedule(config), follower(given.get("applied", 10), given.get("epoch_from", 0))
+    one.view, one.leader.is_leading = replace(one.view, is_last="ends" in given), "absent" in given
+    one.learner.jump(given.get("log_from", 0))
+    for index in range(1, 3 - given.get("absent", 0)):
         one.truncation.progressed(replica(index), Progress(1, 10, 0), 0.0)
-    return one
+    schedule.found(5, given.get("last_bytes", 1))
+    schedule.logged(given.get("slots", 0), given.get("log_bytes", 0))
+    schedule.aged(given.get("age_s", 0))
+    schedule.want(given.get("wanted", 0))
+    schedule.is_missing = "missing" in given
+    return schedule.is_due(one)
 
 
-def grown(size_bytes: int = 1000) -> SnapshotSchedule:
-    schedule = SnapshotSchedule(SCHEDULED)
-    schedule.logged(1, size_bytes)
-    return schedule
-
-
-def test_a_snapshot_is_due_once_the_log_has_grown() -> None:
-    assert not grown(999).is_due(follower())
-    assert grown(1000).is_due(follower())
-
-
-def test_no_snapshot_is_due_before_the_log_is_as_large_as_the_last_one() -> None:
-    schedule = grown(4000)
-    schedule.found(5, 5000)
-    assert not schedule.is_due(follower())
-    schedule.logged(1, 1000)
-    assert schedule.is_due(follower())
-
-
-def test_a_snapshot_is_due_after_many_small_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_transfer, "_LOG_SLOTS", 100)
-    schedule = SnapshotSchedule(SCHEDULED)
-    schedule.logged(99, 0)
-    assert not schedule.is_due(follower())
-    schedule.logged(1, 0)
-    assert schedule.is_due(follower())
-    schedule.found(5, 5000)
-    schedule.logged(399, 0)
-    assert not schedule.is_due(follower()), "a large snapshot costs more than to go through so many again"
-    schedule.logged(1, 0)
-    assert schedule.is_due(follower())
-
-
-def test_a_snapshot_is_due_before_the_log_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full log accepts no slots, and only snapshots let it be truncated, so it would stay full."""
-    monkeypatch.setattr(snapshot_transfer, "_LOG_SLOTS", 10)
-    config = Config(snapshot_log_bytes=1000, max_log_bytes=8000)
-    schedule = SnapshotSchedule(config)
-    schedule.found(5, 100_000)
-    schedule.logged(50, 1999)
-    assert not schedule.is_due(follower()), "a slot takes no more of the log than its value"
-    schedule.logged(1, 1)
-    assert schedule.is_due(follower())
-    assert schedule.begin(10, EMPTY)
-    schedule.written(10, 100_000)
-    schedule.logged(1, 1999)
-    assert not schedule.is_due(follower(applied_slot=20))
-    schedule.logged(1, 1)
-    assert schedule.is_due(follower(applied_slot=20))
+@pytest.mark.parametrize(
+    ("given", "name", "least"),
+    [
+        ({}, "log_bytes", MB),
+        ({}, "slots", 16384),
+        ({}, "age_s", 8),
+        ({"log_bytes": MB}, "applied", 6),
+        # A large snapshot is worth its cost only later. But a full log takes no more slots, so it would stay full.
+        ({"last_bytes": 5 * MB, "log_bytes": MB}, "slots", 4 * 16384),
+        ({"last_bytes": 100 * MB, "slots": 16384}, "log_bytes", 20 * MB),
+        # The disk alone must be enough for a restart.
+        ({}, "epoch_from", 6),
+        ({}, "log_from", 6),
+        ({}, "wanted", 6),
+        ({"missing": True}, "applied", 5),
+        ({"ends": True, "log_bytes": MB}, "wanted", 6),
+        # A leader leaves them to two followers, except for a few for its own disk.
+        ({"log_bytes": 9 * MB}, "absent", 1),
+        ({"absent": 0, "storage": True}, "log_bytes", 4 * MB),
+        ({"absent": 0, "storage": True}, "wanted", 6),
+    ],
+)
+def test_a_snapshot_is_due_from_a_threshold_on(given: dict[str, int], name: str, least: int) -> None:
+    assert [is_due(**given, **{name: each}) for each in (least - 1, least)] == [False, True]
 
 
 def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
@@ -265,42 +240,6 @@ def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
     assert schedule.is_due(one)
 
 
-def test_no_snapshot_is_due_without_new_slots() -> None:
-    schedule = grown()
-    schedule.found(10, 1)
-    assert not schedule.is_due(follower(applied_slot=10))
-
-
-def test_a_snapshot_is_due_at_once_when_an_epoch_has_begun() -> None:
-    schedule = SnapshotSchedule(SCHEDULED)
-    schedule.found(4, 1)
-    assert schedule.is_due(follower(first_slot=5))
-    schedule.found(5, 1)
-    assert not schedule.is_due(follower(first_slot=5))
-
-
-def test_a_snapshot_is_due_at_once_after_a_restore_from_another_replica() -> None:
-    one = follower(applied_slot=20)
-    one.learner.jump(20)  # As after a snapshot from another replica.
-    schedule = SnapshotSchedule(SCHEDULED)
-    schedule.found(10, 1)
-    assert schedule.is_due(one)
-    schedule.found(20, 1)
-    assert not schedule.is_due(one)
-
-
-def test_the_leader_takes_no_snapshots_while_two_others_are_present() -> None:
-    assert not grown().is_due(leading(1, 2))
-
-
-def test_with_storage_the_leader_takes_a_few_snapshots_for_its_own_disk() -> None:
-    schedule = SnapshotSchedule(Config(snapshot_log_bytes=1000, storage="/data"))
-    schedule.logged(1, 3999)
-    assert not schedule.is_due(leading(1, 2))
-    schedule.logged(1, 1)
-    assert schedule.is_due(leading(1, 2))
-
-
 def test_the_snapshots_of_a_slowly_changing_state_take_less_than_100_mb_a_day() -> None:
     schedule, count = SnapshotSchedule(Config(storage="/data")), 0
     one = follower()
@@ -314,14 +253,9 @@ def test_the_snapshots_of_a_slowly_changing_state_take_less_than_100_mb_a_day() 
     assert 25 < count < 50
 
 
-def test_the_leader_takes_snapshots_while_fewer_than_two_others_are_present() -> None:
-    """Two disks must hold a snapshot before another view change can come while a replica is away."""
-    assert grown().is_due(leading(1))
-    assert grown().is_due(leading())
-
-
 def test_snapshots_are_written_one_at_a_time_and_only_for_newer_slots() -> None:
-    schedule = grown()
+    schedule = SnapshotSchedule(SCHEDULED)
+    schedule.logged(1, 1000)
     assert schedule.begin(10, EMPTY)
     assert not schedule.begin(11, EMPTY)
     assert not schedule.is_due(follower(applied_slot=20))
@@ -330,6 +264,11 @@ def test_snapshots_are_written_one_at_a_time_and_only_for_newer_slots() -> None:
     assert schedule.durable_slot == 10
     assert not schedule.begin(10, EMPTY)
     assert not schedule.is_due(follower(applied_slot=20)), "the log has not grown since"
+    for _ in range(2):
+        schedule.is_missing = True
+        assert schedule.begin(10, EMPTY)
+        schedule.failed()
+    assert not schedule.is_due(follower())
 
 
 # Trial snapshots.
@@ -361,14 +300,14 @@ def test_a_fault_record_ends_the_pause_after_a_trial_only_if_that_has_failed(has
 
 
 @pytest.mark.parametrize("gaps", [(), ("an object that cannot be pickled",)])
-@pytest.mark.parametrize(("speed", "state_bytes", "asks"), [(0.1, 0, True), (0.1, 1 << 30, False), (0, 0, False)])
+@pytest.mark.parametrize(("speed", "state_mb", "asks"), [(0.1, 0, True), (0.1, 100, False), (0, 0, False)])
 def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_nothing(
-    speed: float, state_bytes: int, asks: bool, gaps: tuple[str, ...]
+    speed: float, state_mb: int, asks: bool, gaps: tuple[str, ...]
 ) -> None:
     one = follower(0)
     one.set_members((), (ONE,))
     state = StateKeeping(one, CONFIG)
-    state.lag.state_bytes = state_bytes
+    state.made(Snapshot(0, ChunkedBytes([bytes(MB)] * state_mb)), 0.0)
     for slot in range(100):
         one.learner.learn(slot, NOOP, is_final=True)
         one.truncation.applied_slot = int(speed * slot)
@@ -379,9 +318,88 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
     skips = asks and not gaps
     assert (state.install is not None) == skips
     assert [each.slot for each in one.outputs.decisions] == [97, 98, 99] * skips
+    assert (one.learner.first_slot, state.lag.skip_above) == (97 * skips, None)
 
 
-# A state that contradicts a fault record.
+# Repairs.
+
+
+class Following:
+    """A follower of replica 1 that has executed 20 slots."""
+
+    def __init__(self) -> None:
+        self.replica = one = follower(20)
+        self.state = StateKeeping(one, CONFIG)
+        one.set_members((), (ONE, OTHER))
+        one.election.follow(ONE, ballot(1, 1), 0.0)
+        for slot in range(20):
+            one.learner.learn(slot, NOOP, is_final=True)
+
+    def tick(self, now_s: float) -> list[Any]:
+        self.state.tick(now_s)
+        return sent(self.replica.outputs)
+
+    def suffer(self, troubles: str) -> None:
+        if "behind" in troubles:
+            self.replica.receive(ONE, Behind(1, 20), 0.0)
+        if "out of step" in troubles:
+            self.state.obeyed([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
+        if "stopped" in troubles:
+            self.state.fault_records.stopped_at(FaultRecord((1,), "it", "crashed", 14), 0.0)
+        for slot in (15, 18) if "differs" in troubles else ():
+            self.state.receive(ONE, Reinstall(slot), 0.0)
+
+
+@pytest.mark.parametrize(
+    ("troubles", "asked", "above"),
+    [("behind, differs", OTHER, 20), ("differs", ONE, 14), ("out of step", OTHER, 14), ("stopped, differs", OTHER, 14)],
+)
+def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
+    troubles: str, asked: Any, above: int
+) -> None:
+    one, data = Following(), encode_header(SnapshotHeader("here", above + 1))
+    one.state.go_on_from(encode_header(SnapshotHeader("here", 19)), 0.0)
+    one.state.reached(report := DigestReport(9, (), b"before the repair"), 0.0)
+    assert (one.tick(0.0), one.state.install, one.state.wants_trial) == ([(ONE, report)] * 2, None, True)
+    one.suffer(troubles)
+    assert one.tick(9.0) == [(asked, SnapshotPull(above, -1, 0))]
+    assert one.state.has_work == one.replica.truncation.is_wrong == (troubles == "out of step")
+    one.state.receive(asked, SnapshotChunk(above + 1, 1, 0, len(data), data), 9.0)
+    assert one.state.install == ChunkedBytes.of(data)
+    assert [each.slot for each in one.replica.outputs.decisions] == list(range(above + 1, 20))
+    assert (one.state.wants_trial, one.replica.election.is_barred) == (False, False)
+    one.replica.election.leader = OTHER
+    assert one.tick(99.0) == []
+
+
+def test_the_pause_between_repairs_doubles_up_to_ten_minutes() -> None:
+    one, now_s = Following(), 0.0
+    for pause_s in (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600):
+        one.suffer("differs")
+        one.state.go_on_from(encode_header(SnapshotHeader("here", 15)), now_s)
+        one.suffer("differs")
+        now_s += pause_s
+        assert [len(one.tick(each)) for each in (now_s - 0.1, now_s)] == [0, 1]
+
+
+@pytest.mark.parametrize("trouble", ["lags", "stopped"])
+def test_a_follower_offers_only_a_state_that_it_will_soon_have_and_says_if_it_cannot_pickle_it(trouble: str) -> None:
+    one, fault = Following(), FaultRecord((1,), "__getstate__", "raised")
+    one.replica.is_lagging, one.replica.truncation.applied_slot = trouble == "lags", 14 if trouble == "lags" else 0
+    one.suffer(trouble)
+    for above in (14, 13):
+        one.state.receive(OTHER, SnapshotPull(above, -1, 0), 0.0)
+    assert one.state.has_work
+    one.state.failed("a generator", [fault, fault], 0.0)
+    assert one.tick(0.0) == [(OTHER, of_no_use(14)), (OTHER, SnapshotComing(13)), (OTHER, of_no_use(13)), (ONE, fault)]
+
+
+def test_the_first_note_on_each_of_the_last_eight_subjects_is_kept_and_may_be_amended() -> None:
+    state = Following().state
+    for subject in "abcdefghi":
+        for slot, text in ((1, "first"), (1, "amended"), (2, "later")):
+            state.receive(ONE, Divergence(slot, subject, text), 0.0)
+    assert state.divergences == {subject: Divergence(1, subject, "amended") for subject in "bcdefghi"}
 
 
 def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
@@ -393,6 +411,9 @@ def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_i
         state.tick(now_s)
         barred.append(one.election.is_barred)
     assert barred == [True, False]
+    one.election.leader = ONE
+    state.tick(patience_s)
+    assert one.election.is_barred
     one.leader.is_leading = True
     state.tick(patience_s)
     assert not state.is_wrong

@@ -1,0 +1,34 @@
+"""Saved state is joined from segments without a gap, and keeps what is known of its slots when it is cut."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.errors import StorageCorrupt
+from concoord_ray.protocol.commands import NOOP, FaultRecord, ReplyDigests
+from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.saved_state import SavedState, value_with
+from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
+
+SAVED = SavedState.of(encode_header(SnapshotHeader("here", 5)))
+
+
+def test_segments_may_overlap_but_leave_no_gap_and_belong_to_one_ensemble() -> None:
+    segments = [Segment("here", 4, (b"4", b"5")), Segment("here", 6, (b"6",), 9), Segment("here", 5, (b"5", b"6"))]
+    assert SAVED.extended(segments, "the file") == replace(SAVED, values=(b"5", b"6"), python=9)
+    for segment, text in ((Segment("here", 6, ()), "slots 5 to 5 are missing"), (Segment("other", 5, ()), "other")):
+        with pytest.raises(StorageCorrupt, match=f"the file.*{text}"):
+            SAVED.extended([segment], "the file")
+
+
+def test_a_cut_keeps_the_fault_records_and_digests_of_the_slots_before_it() -> None:
+    old, blamed, late = (FaultRecord((1,), "it", "crashed", slot, answered_below=8) for slot in (4, 5, 6))
+    digests = ReplyDigests(5, {1: 50}, {}), ReplyDigests(6, {1: 60}, {})
+    for last, added in (
+        (value_with((late,), digests[1:]), ()),
+        (value_with((), digests), (value_with((), digests[:1]),)),
+        (value_with((old, blamed, late)), (value_with((old, replace(blamed, answered_below=6))),)),
+    ):
+        assert replace(SAVED, values=(NOOP, NOOP, last)).below(6).values == (NOOP, *added)
+    assert replace(SAVED, values=(NOOP, NOOP)).below(4) == SAVED
