@@ -4,37 +4,43 @@ A mutant patches the code under test, and nothing in production knows of it. ``s
 many seeds, from ``first_seed`` on, must break, by one of ``invariants``. The bounds are several times what each needed
 when it was written; rare ones start close to a seed that showed them then.
 
-Here are the mistakes in Paxos; ``state_machine_mutants`` and ``storage_mutants`` have the others.
+Here are the mistakes in Paxos; ``state_machine_mutants``, ``storage_mutants`` and ``archive_mutants`` have
+the others.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
-from unittest.mock import PropertyMock, patch
+from unittest.mock import patch
 
 import msgspec
 
 from concoord_ray.disk.journal import Journal, _Tail
 from concoord_ray.disk.log_files import LogFiles
+from concoord_ray.paxos import log
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.leader import Leader
 from concoord_ray.paxos.log import NEVER, Learner, Truncation
-from concoord_ray.paxos.membership import ViewPlanner, is_reached
+from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
 from concoord_ray.roles import messaging
+from concoord_ray.serving import snapshot_transfer
 from concoord_ray.serving.leadership_transfer import Stall
 from concoord_ray.serving.snapshot_transfer import SnapshotSchedule
+from tests.sim import cluster
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
 from tests.sim.members import NodeDisk, WatchedJournal
 from tests.sim.scenario import Kind
 
-Patch = Callable[[], AbstractContextManager[Any]]
+#: An attribute of a class or module, and the function that takes its place.
+Replacement = tuple[Any, str, Callable[..., Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,27 +49,75 @@ class Mutant:
 
     name: str
     kind: Kind
-    patch: Patch
-    invariants: frozenset[str]
-    seeds: int
-    first_seed: int = 0
+    replacements: tuple[Replacement, ...]
+    invariants: list[str]
+    seeds: range
+    is_weekly: bool
+
+    @contextmanager
+    def patch(self) -> Iterator[None]:
+        """Make the mistake for the length of a block."""
+        with ExitStack() as patches:
+            for owner, attribute, mistaken in self.replacements:
+                original = inspect.getattr_static(owner, attribute)
+                patches.enter_context(patch.object(owner, attribute, _in_place_of(original, mistaken)))
+            yield
 
 
-def replacing(cls: type, name: str, mistaken: Any) -> Patch:
-    """Patch one attribute of a class."""
-    return lambda: patch.object(cls, name, mistaken)
+def _in_place_of(original: Any, mistaken: Callable[..., Any]) -> Any:
+    """Give a function the form of what it replaces: a function, a static method, a property or a constant."""
+    if "original" in inspect.signature(mistaken).parameters:
+        return lambda *arguments, **named: mistaken(original, *arguments, **named)
+    if isinstance(original, staticmethod | property):
+        return type(original)(mistaken)
+    return mistaken if callable(original) else mistaken()
+
+
+def mutant(
+    owner: Any,
+    attribute: str,
+    kind: Kind,
+    invariants: str,
+    *,
+    seeds: int,
+    first_seed: int = 0,
+    also: Replacement | None = None,
+    weekly: bool = True,
+) -> Callable[[Callable[..., Any]], Mutant]:
+    """Make a mutant of a function that takes the place of an attribute, and whose docstring names the mistake.
+
+    If its first parameter is ``original``, it gets the function that it replaces. The mutants that are not ``weekly``
+    show, for each change, that the simulator can fail.
+    """
+
+    def decorate(mistaken: Callable[..., Any]) -> Mutant:
+        name, tried = str(mistaken.__doc__).rstrip("."), range(first_seed, first_seed + seeds)
+        replacements = ((owner, attribute, mistaken), *([also] if also else []))
+        return Mutant(name, kind, replacements, invariants.split(), tried, weekly)
+
+    return decorate
 
 
 # Paxos.
 
 
+@mutant(Leader, "_gather", Kind.PROTOCOL, "ChosenByMajority", seeds=600, weekly=False)
 def _takes_first(scout: Any, accepted: Any) -> None:
-    """Ignore ballots, as ConCoord's ``pmax`` did."""
+    """Phase 1 adopts the first value it gets, whatever its ballot."""
+    # Ignore ballots, as ConCoord's ``pmax`` did.
     for pvalue in accepted:
         scout.shown.setdefault(pvalue.slot, pvalue)
 
 
+@mutant(View, "quorum", Kind.PROTOCOL, "ChosenByMajority", seeds=5)
+def _one_too_few(view: Any) -> Any:
+    """A quorum is one acceptor too small."""
+    return len(view.acceptors) // 2
+
+
+@mutant(Leader, "receive_p2b", Kind.PROTOCOL, "ChosenByMajority", seeds=20)
 def _counts_messages(self: Any, source: Any, message: P2b) -> Decided | None:
+    """A repeated acceptance counts twice."""
     if not self.is_leading or not message.ballot == message.promised == self.ballot:
         return None
     commander = self._commanders.get(message.slot)
@@ -76,27 +130,41 @@ def _counts_messages(self: Any, source: Any, message: P2b) -> Decided | None:
     return Decided(message.slot, commander.value)
 
 
-def _counts_stale(original: Any) -> Any:
-    """Ignore the ballot of the request, so that the refusal of an older one counts as an answer to this one."""
-
-    def receive(self: Leader, source: Any, message: P1b | P2b, *more: Any) -> Any:
-        return original(self, source, msgspec.structs.replace(message, ballot=self.ballot), *more)
-
-    return receive
+@mutant(Leader, "receive_p1b", Kind.PROTOCOL, "ChosenByMajority", seeds=1600, first_seed=850)
+def _counts_stale_p1b(original: Any, self: Leader, source: Any, message: P1b, *more: Any) -> Any:
+    """The refusal of an older p1a counts as a promise with nothing accepted."""
+    return original(self, source, msgspec.structs.replace(message, ballot=self.ballot), *more)
 
 
-def _first_page_only(original: Any) -> Any:
-    def receive(self: Leader, source: Any, message: P1b, *more: Any) -> Any:
-        return original(self, source, msgspec.structs.replace(message, next_slot=None), *more)
-
-    return receive
-
-
-def _forgets_promises(original: Any) -> Any:
-    return lambda self, records: original(self, [each for each in records if not isinstance(each, Promised)])
+@mutant(Leader, "receive_p2b", Kind.PROTOCOL, "ChosenByMajority", seeds=600, first_seed=1150)
+def _counts_stale_p2b(original: Any, self: Leader, source: Any, message: P2b, *more: Any) -> Any:
+    """The refusal of an older p2a counts as an acceptance."""
+    return original(self, source, msgspec.structs.replace(message, ballot=self.ballot), *more)
 
 
+@mutant(Leader, "receive_p1b", Kind.PROTOCOL, "ChosenByMajority Liveness", seeds=50)
+def _first_page_only(original: Any, self: Leader, source: Any, message: P1b, *more: Any) -> Any:
+    """Phase 1 reads only the first page of an acceptor's values."""
+    return original(self, source, msgspec.structs.replace(message, next_slot=None), *more)
+
+
+@mutant(Leader, "_adopt", Kind.PROTOCOL, "ChosenByMajority", seeds=20)
+def _fills_with_noops(original: Any, self: Any, scout: Any, *more: Any) -> None:
+    """A new leader replaces accepted values by no-ops."""
+    for slot, pvalue in scout.shown.items():
+        scout.shown[slot] = msgspec.structs.replace(pvalue, value=self._noop)
+    original(self, scout, *more)
+
+
+@mutant(Acceptor, "restore", Kind.PROTOCOL, "PromisesNeverFall ChosenByMajority", seeds=600)
+def _forgets_promises(original: Any, self: Acceptor, records: Any) -> Any:
+    """An acceptor forgets its promises when it restarts."""
+    return original(self, [each for each in records if not isinstance(each, Promised)])
+
+
+@mutant(Acceptor, "_receive_p2a", Kind.PROTOCOL, "PromisesNeverFall", seeds=50)
 def _accepts_anything(self: Any, source: Any, message: P2a) -> None:
+    """An acceptor accepts below its promise."""
     state = self._epochs.get(message.epoch)
     if state is not None:
         pvalue = PValue(message.ballot, message.slot, message.value)
@@ -105,24 +173,29 @@ def _accepts_anything(self: Any, source: Any, message: P2a) -> None:
         self._reply(source, P2b(message.epoch, message.ballot, message.ballot, message.slot))
 
 
-def _answers_first(original: Any) -> Any:
-    def submit(self: GroupCommit, records: Any, release: Callable[[], None]) -> None:
-        release()
-        original(self, records, lambda: None)
-
-    return submit
-
-
-def _fills_with_noops(original: Any) -> Any:
-    def adopt(self: Any, scout: Any, *more: Any) -> None:
-        for slot, pvalue in scout.shown.items():
-            scout.shown[slot] = msgspec.structs.replace(pvalue, value=self._noop)
-        original(self, scout, *more)
-
-    return adopt
+@mutant(GroupCommit, "submit", Kind.PROTOCOL, "AnswersAreDurable", seeds=5)
+def _answers_first(original: Any, self: GroupCommit, records: Any, release: Callable[[], None]) -> None:
+    """An acceptor answers before its records are durable."""
+    release()
+    original(self, records, lambda: None)
 
 
+@mutant(
+    Cluster,
+    "without_memory",
+    Kind.PROTOCOL,
+    "AnswersAreDurable PromisesNeverFall ChosenByMajority",
+    seeds=50,
+    weekly=False,
+)
+def _keeps_its_incarnation(self: Cluster, former: Any) -> Any:
+    """An acceptor that lost its disk keeps its incarnation."""
+    return former
+
+
+@mutant(Learner, "learn", Kind.PROTOCOL, "GapFree", seeds=10)
 def _skips_gaps(self: Any, slot: int, value: bytes, *, is_final: bool) -> list[Decided]:
+    """A learner skips gaps."""
     if slot < self.next_slot:
         return []
     self._log.extend([value] * (slot + 1 - self.next_slot))
@@ -130,473 +203,234 @@ def _skips_gaps(self: Any, slot: int, value: bytes, *, is_final: bool) -> list[D
     return [Decided(slot, value)]
 
 
-def _never_catches_up(original: Any) -> Any:
-    def receive(self: Replica, source: Any, message: Any, now_s: float) -> None:
-        original(self, source, msgspec.structs.replace(message, decided=0), now_s)
-
-    return receive
-
-
-def _reads_unconfirmed(original: Any) -> Any:
-    def confirm(self: Replica, now_s: float) -> int:
-        self.confirmed_nonce = original(self, now_s)
-        return self.confirmed_nonce
-
-    return confirm
+@mutant(Replica, "_receive_heartbeat", Kind.PROTOCOL, "Liveness", seeds=100)
+def _never_catches_up(original: Any, self: Replica, source: Any, message: Any, now_s: float) -> None:
+    """A lagging replica never asks for missing slots."""
+    original(self, source, msgspec.structs.replace(message, decided=0), now_s)
 
 
-def _leads_on(original: Any) -> Any:
-    def step_down(self: Replica, *more: Any) -> None:
-        if not self.is_leader:
-            original(self, *more)
+@mutant(Replica, "_step_down", Kind.FULL, "Liveness", seeds=50)
+def _leads_on(original: Any, self: Replica, *more: Any) -> None:
+    """A preempted leader, or one without a majority, does not step down."""
+    if not self.is_leader:
+        original(self, *more)
 
-    return step_down
+
+@mutant(Replica, "confirm", Kind.FULL, "Linearizable", seeds=400)
+def _reads_unconfirmed(original: Any, self: Replica, now_s: float) -> int:
+    """A read is served without a confirmation round."""
+    self.confirmed_nonce = original(self, now_s)
+    return self.confirmed_nonce
 
 
-PAXOS = (
-    Mutant(
-        "phase 1 adopts the first value it gets, whatever its ballot",
-        Kind.PROTOCOL,
-        replacing(Leader, "_gather", staticmethod(_takes_first)),
-        frozenset({"ChosenByMajority"}),
-        600,
-    ),
-    Mutant(
-        "a quorum is one acceptor too small",
-        Kind.PROTOCOL,
-        lambda: patch.object(View, "quorum", property(lambda view: len(view.acceptors) // 2)),
-        frozenset({"ChosenByMajority"}),
-        5,
-    ),
-    Mutant(
-        "a repeated acceptance counts twice",
-        Kind.PROTOCOL,
-        replacing(Leader, "receive_p2b", _counts_messages),
-        frozenset({"ChosenByMajority"}),
-        20,
-    ),
-    Mutant(
-        "the refusal of an older p1a counts as a promise with nothing accepted",
-        Kind.PROTOCOL,
-        lambda: patch.object(Leader, "receive_p1b", _counts_stale(Leader.receive_p1b)),
-        frozenset({"ChosenByMajority"}),
-        1600,
-        first_seed=850,
-    ),
-    Mutant(
-        "the refusal of an older p2a counts as an acceptance",
-        Kind.PROTOCOL,
-        lambda: patch.object(Leader, "receive_p2b", _counts_stale(Leader.receive_p2b)),
-        frozenset({"ChosenByMajority"}),
-        600,
-        first_seed=1150,
-    ),
-    Mutant(
-        "phase 1 reads only the first page of an acceptor's values",
-        Kind.PROTOCOL,
-        lambda: patch.object(Leader, "receive_p1b", _first_page_only(Leader.receive_p1b)),
-        frozenset({"ChosenByMajority", "Liveness"}),
-        50,
-    ),
-    Mutant(
-        "a new leader replaces accepted values by no-ops",
-        Kind.PROTOCOL,
-        lambda: patch.object(Leader, "_adopt", _fills_with_noops(Leader._adopt)),
-        frozenset({"ChosenByMajority"}),
-        20,
-    ),
-    Mutant(
-        "an acceptor forgets its promises when it restarts",
-        Kind.PROTOCOL,
-        lambda: patch.object(Acceptor, "restore", _forgets_promises(Acceptor.restore)),
-        frozenset({"PromisesNeverFall", "ChosenByMajority"}),
-        600,
-    ),
-    Mutant(
-        "an acceptor accepts below its promise",
-        Kind.PROTOCOL,
-        replacing(Acceptor, "_receive_p2a", _accepts_anything),
-        frozenset({"PromisesNeverFall"}),
-        50,
-    ),
-    Mutant(
-        "an acceptor answers before its records are durable",
-        Kind.PROTOCOL,
-        lambda: patch.object(GroupCommit, "submit", _answers_first(GroupCommit.submit)),
-        frozenset({"AnswersAreDurable"}),
-        5,
-    ),
-    Mutant(
-        "an acceptor that lost its disk keeps its incarnation",
-        Kind.PROTOCOL,
-        replacing(Cluster, "without_memory", lambda self, former: former),
-        frozenset({"AnswersAreDurable", "PromisesNeverFall", "ChosenByMajority"}),
-        50,
-    ),
-    Mutant(
-        "a learner skips gaps",
-        Kind.PROTOCOL,
-        replacing(Learner, "learn", _skips_gaps),
-        frozenset({"GapFree"}),
-        10,
-    ),
-    Mutant(
-        "a lagging replica never asks for missing slots",
-        Kind.PROTOCOL,
-        lambda: patch.object(Replica, "_receive_heartbeat", _never_catches_up(Replica._receive_heartbeat)),
-        frozenset({"Liveness"}),
-        100,
-    ),
-    Mutant(
-        "a preempted leader, or one without a majority, does not step down",
-        Kind.FULL,
-        lambda: patch.object(Replica, "_step_down", _leads_on(Replica._step_down)),
-        frozenset({"Liveness"}),
-        50,
-    ),
-    Mutant(
-        "a read is served without a confirmation round",
-        Kind.FULL,
-        lambda: patch.object(Replica, "confirm", _reads_unconfirmed(Replica.confirm)),
-        frozenset({"Linearizable"}),
-        400,
-    ),
-    Mutant(
-        "a read does not wait for its barrier slot",
-        Kind.FULL,
-        lambda: patch.object(Replica, "read_barrier", PropertyMock(return_value=0)),
-        frozenset({"Linearizable"}),
-        100,
-    ),
+@mutant(Replica, "read_barrier", Kind.FULL, "Linearizable", seeds=100)
+def _has_no_barrier(self: Replica) -> int:
+    """A read does not wait for its barrier slot."""
+    return 0
+
+
+# Views and truncation.
+
+
+_SAFETY = "ChosenByMajority OneValuePerSlot OneViewPerEpoch Diverged PromisesNeverFall"
+
+
+def _sees_no_truncation(original: Any, self: Any, source: Any, message: Any, *more: Any) -> Any:
+    return original(self, source, msgspec.structs.replace(message, truncated_below=0), *more)
+
+
+@mutant(
+    Leader,
+    "receive_p1b",
+    Kind.PROTOCOL,
+    f"{_SAFETY} AssertionError",
+    seeds=500,
+    also=(Replica, "_receive_pong", _sees_no_truncation),
 )
+def _counts_the_truncated(original: Any, *arguments: Any) -> Any:
+    """Phase 1 counts acceptors that have truncated the slots it needs."""
+    return _sees_no_truncation(original, *arguments)
 
 
-_SAFETY = frozenset({"ChosenByMajority", "OneValuePerSlot", "OneViewPerEpoch", "Diverged", "PromisesNeverFall"})
+@mutant(Truncation, "_safe_below", Kind.PROTOCOL, "TruncatedIsApplied", seeds=20, weekly=False)
+def _truncates_early(self: Truncation, view: Any, log_bytes: Any) -> Any:
+    """The log is truncated when only the leader has executed it."""
+    return self.applied_slot
 
 
-def _sees_no_truncation(original: Any) -> Any:
-    def receive(self: Any, source: Any, message: Any, *more: Any) -> Any:
-        return original(self, source, msgspec.structs.replace(message, truncated_below=0), *more)
-
-    return receive
-
-
-def _joins_dropped(original: Any) -> Any:
-    def join(self: Acceptor, view: View) -> bool:
-        self._first_epoch = 0
-        return bool(original(self, view))
-
-    return join
+@mutant(Truncation, "_safe_below", Kind.PROTOCOL, "Liveness", seeds=100)
+def _never_truncates(self: Truncation, view: Any, log_bytes: Any) -> int:
+    """The log is never truncated."""
+    return 0
 
 
+@mutant(Acceptor, "join", Kind.PROTOCOL, "NoVoteWithoutView", seeds=20)
 def _joins_any(self: Acceptor, view: View) -> bool:
+    """An acceptor votes in views that do not name it."""
     if view.epoch not in self._epochs:
         self._adopt(view)
     return True
 
 
-def _keeps_quorum(original: Any) -> Any:
-    def leader_of(self: Replica, view: View) -> Leader:
-        first = getattr(self, "first_view", view)
-        self.first_view = first  # type: ignore[attr-defined]
-        leader: Leader = original(self, view)
-        leader.view = msgspec.structs.replace(view, acceptors=view.acceptors[: len(first.acceptors)])
-        leader.quorum = leader.view.quorum
-        return leader
-
-    return leader_of
-
-
-def _enters_when_proposed(original: Any) -> Any:
-    def reconfigure(self: Replica, now_s: float) -> None:
-        original(self, now_s)
-        stop_slot = self.leader.stop_slot
-        commander = None if stop_slot is None else self.leader._commanders.get(stop_slot)
-        if commander is not None and stop_slot is not None:
-            self._hand_on(self.learner.learn(stop_slot, commander.value, is_final=True), now_s)
-
-    return reconfigure
-
-
+@mutant(ViewPlanner, "wanted", Kind.PROTOCOL, "Liveness", seeds=20)
 def _no_change(self: ViewPlanner, view: View, *_: Any) -> Any:
+    """Dead acceptors are never replaced."""
     return view.acceptors, view.replicas
 
 
+@mutant(Replica, "_leader_of", Kind.PROTOCOL, _SAFETY, seeds=200)
+def _keeps_quorum(original: Any, self: Replica, view: View) -> Leader:
+    """A larger view keeps the majority of the first."""
+    first = getattr(self, "first_view", view)
+    self.first_view = first  # type: ignore[attr-defined]
+    leader: Leader = original(self, view)
+    leader.view = msgspec.structs.replace(view, acceptors=view.acceptors[: len(first.acceptors)])
+    leader.quorum = leader.view.quorum
+    return leader
+
+
+@mutant(Replica, "_reconfigure", Kind.PROTOCOL, _SAFETY, seeds=20)
+def _enters_when_proposed(original: Any, self: Replica, now_s: float) -> None:
+    """A view is entered when it is proposed."""
+    original(self, now_s)
+    stop_slot = self.leader.stop_slot
+    commander = None if stop_slot is None else self.leader._commanders.get(stop_slot)
+    if commander is not None and stop_slot is not None:
+        self._hand_on(self.learner.learn(stop_slot, commander.value, is_final=True), now_s)
+
+
+@mutant(
+    Truncation,
+    "is_away",
+    Kind.PROTOCOL,
+    "OnlySilentReplicasAreRemoved",
+    seeds=200,
+    also=(EpochSync, "_awaits_word", lambda self, view: False),
+)
 def _is_unheard(self: Truncation, index: int) -> bool:
+    """A new leader removes replicas that it has not heard from yet."""
     return self.progress_of(index) is None
 
 
-def _counts_at_once(original: Any) -> Any:
-    def begin(self: SnapshotSchedule, slot: int, learner: Learner) -> bool:
-        is_begun = bool(original(self, slot, learner))
-        if is_begun:
-            self.durable_slot = slot
-        return is_begun
-
-    return begin
+@mutant(Acceptor, "join", Kind.PROTOCOL, f"{_SAFETY} AnswersAreDurable", seeds=2000)
+def _joins_dropped(original: Any, self: Acceptor, view: View) -> bool:
+    """An acceptor rejoins an epoch that it has truncated."""
+    self._first_epoch = 0
+    return bool(original(self, view))
 
 
-def _keeps_one_segment(original: Any) -> Any:
-    def append(self: LogFiles, segment: Any) -> None:
-        self.drop_below(NEVER)
-        original(self, segment)
-
-    return append
+# Snapshots and logs on disk.
 
 
-def _only_when_grown(original: Any) -> Any:
-    def is_due(self: SnapshotSchedule, replica: Replica) -> bool:
-        return self._log_bytes >= max(self._last_bytes, self._least_bytes) and bool(original(self, replica))
-
-    return is_due
-
-
-def _whatever_the_disks_hold(original: Any) -> Any:
-    return lambda size, slot, standings: original(size, slot, [(view, NEVER) for view, _ in standings])
+@mutant(LogFiles, "append", Kind.FULL, "AnyDiskRestoresAPrefix", seeds=20)
+def _keeps_one_segment(original: Any, self: LogFiles, segment: Any) -> None:
+    """A replica deletes log files that no snapshot covers."""
+    self.drop_below(NEVER)
+    original(self, segment)
 
 
-VIEWS = (
-    Mutant(
-        "phase 1 counts acceptors that have truncated the slots it needs",
-        Kind.PROTOCOL,
-        lambda: _both(
-            patch.object(Leader, "receive_p1b", _sees_no_truncation(Leader.receive_p1b)),
-            patch.object(Replica, "_receive_pong", _sees_no_truncation(Replica._receive_pong)),
-        ),
-        _SAFETY | {"AssertionError"},
-        500,
-    ),
-    Mutant(
-        "the log is truncated when only the leader has executed it",
-        Kind.PROTOCOL,
-        replacing(Truncation, "_safe_below", lambda self, view, log_bytes: self.applied_slot),
-        frozenset({"TruncatedIsApplied"}),
-        20,
-    ),
-    Mutant(
-        "the log is never truncated",
-        Kind.PROTOCOL,
-        replacing(Truncation, "_safe_below", lambda self, view, log_bytes: 0),
-        frozenset({"Liveness"}),
-        100,
-    ),
-    Mutant(
-        "an acceptor votes in views that do not name it",
-        Kind.PROTOCOL,
-        replacing(Acceptor, "join", _joins_any),
-        frozenset({"NoVoteWithoutView"}),
-        20,
-    ),
-    Mutant(
-        "dead acceptors are never replaced",
-        Kind.PROTOCOL,
-        replacing(ViewPlanner, "wanted", _no_change),
-        frozenset({"Liveness"}),
-        20,
-    ),
-    Mutant(
-        "a larger view keeps the majority of the first",
-        Kind.PROTOCOL,
-        lambda: patch.object(Replica, "_leader_of", _keeps_quorum(Replica._leader_of)),
-        _SAFETY,
-        200,
-    ),
-    Mutant(
-        "a view is entered when it is proposed",
-        Kind.PROTOCOL,
-        lambda: patch.object(Replica, "_reconfigure", _enters_when_proposed(Replica._reconfigure)),
-        _SAFETY,
-        20,
-    ),
-    Mutant(
-        "a new leader removes replicas that it has not heard from yet",
-        Kind.PROTOCOL,
-        lambda: _both(
-            patch.object(Truncation, "is_away", _is_unheard),
-            patch.object(EpochSync, "_awaits_word", lambda self, view: False),
-        ),
-        frozenset({"OnlySilentReplicasAreRemoved"}),
-        200,
-    ),
-    Mutant(
-        "an acceptor rejoins an epoch that it has truncated",
-        Kind.PROTOCOL,
-        lambda: patch.object(Acceptor, "join", _joins_dropped(Acceptor.join)),
-        _SAFETY | {"AnswersAreDurable"},
-        2000,
-    ),
-)
-
-DISKS = (
-    Mutant(
-        "a replica deletes log files that no snapshot covers",
-        Kind.FULL,
-        lambda: patch.object(LogFiles, "append", _keeps_one_segment(LogFiles.append)),
-        frozenset({"AnyDiskRestoresAPrefix"}),
-        20,
-    ),
-    Mutant(
-        "the log is truncated before any snapshot is on disk",
-        Kind.PROTOCOL,
-        replacing(Truncation, "durable_below", lambda self, view: self.applied_slot),
-        frozenset({"StateIsOnDisk"}),
-        20,
-    ),
-    Mutant(
-        "the log is truncated when only one disk has a snapshot",
-        Kind.PROTOCOL,
-        lambda: patch("concoord_ray.paxos.log.COPIES", 1),
-        frozenset({"StateIsOnDisk"}),
-        100,
-    ),
-    Mutant(
-        "a view change starts before any disk has a snapshot of the last one",
-        Kind.PROTOCOL,
-        replacing(EpochSync, "is_complete", lambda self, view, now_s: True),
-        frozenset({"StateIsOnDisk"}),
-        300,
-    ),
-    Mutant(
-        "a snapshot counts as durable when its write begins",
-        Kind.PROTOCOL,
-        lambda: patch.object(SnapshotSchedule, "begin", _counts_at_once(SnapshotSchedule.begin)),
-        frozenset({"StateIsOnDisk", "Liveness"}),
-        300,
-    ),
-    Mutant(
-        "no snapshot is written when an epoch begins",
-        Kind.PROTOCOL,
-        lambda: patch.object(SnapshotSchedule, "is_due", _only_when_grown(SnapshotSchedule.is_due)),
-        frozenset({"Liveness"}),
-        100,
-    ),
-    Mutant(
-        "a full log does not bring the next snapshot forward",
-        Kind.FULL,
-        lambda: patch("concoord_ray.serving.snapshot_transfer._PARTS_OF_FULL_LOG", 1e-9),
-        frozenset({"Liveness"}),
-        100,
-    ),
-    Mutant(
-        "removed members are ended before any disk has a snapshot of the new view",
-        Kind.PROTOCOL,
-        lambda: patch("tests.sim.cluster.is_reached", _whatever_the_disks_hold(is_reached)),
-        frozenset({"StateIsOnDisk"}),
-        100,
-    ),
-)
+@mutant(Truncation, "durable_below", Kind.PROTOCOL, "StateIsOnDisk", seeds=20)
+def _ignores_the_disks(self: Truncation, view: Any) -> Any:
+    """The log is truncated before any snapshot is on disk."""
+    return self.applied_slot
 
 
-def _appends_later(original: Any) -> Any:
-    def append(self: Journal, *arguments: Any) -> None:
-        asyncio.get_running_loop().call_later(0.05, original, self, *arguments)
-
-    return append
-
-
-def _forgets_the_end(original: Any) -> Any:
-    def add(self: _Tail, *arguments: Any) -> None:
-        original(self, *arguments)
-        self._numbers[1] = 0
-
-    return add
+@mutant(log, "COPIES", Kind.PROTOCOL, "StateIsOnDisk", seeds=100, weekly=False)
+def _one_copy() -> int:
+    """The log is truncated when only one disk has a snapshot."""
+    return 1
 
 
-TEMP_DIR = (
-    Mutant(
-        "an acceptor answers before it has written to its journal",
-        Kind.FULL,
-        lambda: patch.object(WatchedJournal, "append", _appends_later(WatchedJournal.append)),
-        frozenset({"AnswersAreDurable"}),
-        10,
-    ),
-    Mutant(
-        "unsynced data are trusted after their node was started again",
-        Kind.FULL,
-        replacing(NodeDisk, "temp_dir", property(lambda self: self.root / "temp_dir")),
-        frozenset({"AnswersAreDurable"}),
-        50,
-    ),
-    Mutant(
-        "the tail of a journal does not say where the answered records end",
-        Kind.FULL,
-        lambda: patch.object(_Tail, "add", _forgets_the_end(_Tail.add)),
-        frozenset({"AnswersAreDurable"}),
-        100,
-    ),
-)
+@mutant(EpochSync, "is_complete", Kind.PROTOCOL, "StateIsOnDisk", seeds=300)
+def _is_complete_at_once(self: EpochSync, view: Any, now_s: Any) -> bool:
+    """A view change starts before any disk has a snapshot of the last one."""
+    return True
 
 
-class _both:  # noqa: N801  # Used as a function: a context manager of two.
-    def __init__(self, one: Any, other: Any) -> None:
-        self._patches = (one, other)
-
-    def __enter__(self) -> None:
-        for each in self._patches:
-            each.start()
-
-    def __exit__(self, *_: object) -> None:
-        for each in self._patches:
-            each.stop()
+@mutant(SnapshotSchedule, "begin", Kind.PROTOCOL, "StateIsOnDisk Liveness", seeds=300)
+def _counts_at_once(original: Any, self: SnapshotSchedule, slot: int, learner: Learner) -> bool:
+    """A snapshot counts as durable when its write begins."""
+    is_begun = bool(original(self, slot, learner))
+    if is_begun:
+        self.durable_slot = slot
+    return is_begun
 
 
-def _only_as_leader(original: Any) -> Any:
-    def send(self: Replica, to: Any) -> None:
-        if self.is_leader:
-            original(self, to)
-
-    return send
+@mutant(SnapshotSchedule, "is_due", Kind.PROTOCOL, "Liveness", seeds=100)
+def _only_when_grown(original: Any, self: SnapshotSchedule, replica: Replica) -> bool:
+    """No snapshot is written when an epoch begins."""
+    return self._log_bytes >= max(self._last_bytes, self._least_bytes) and bool(original(self, replica))
 
 
-def _gives_up(original: Any) -> Any:
-    """Give a scout only one election timeout, whatever acceptors answer."""
-
-    def receive(self: Replica, *arguments: Any) -> None:
-        was_scouting, deadline_s = self.leader.is_scouting, self.election.deadline_s
-        original(self, *arguments)
-        if was_scouting and self.leader.is_scouting:
-            self.election.deadline_s = deadline_s
-
-    return receive
+@mutant(snapshot_transfer, "_PARTS_OF_FULL_LOG", Kind.FULL, "Liveness", seeds=100)
+def _ignores_a_full_log() -> float:
+    """A full log does not bring the next snapshot forward."""
+    return 1e-9
 
 
-STALLS = (
-    Mutant(
-        "a leader whose executor is stuck goes on leading",
-        Kind.STALLS,
-        replacing(Stall, "tick", lambda *_: None),
-        frozenset({"StuckLeaderHandsOver"}),
-        seeds=60,
-    ),
-)
+@mutant(cluster, "is_reached", Kind.PROTOCOL, "StateIsOnDisk", seeds=100)
+def _whatever_the_disks_hold(original: Any, size: Any, slot: Any, standings: Any) -> Any:
+    """Removed members are ended before any disk has a snapshot of the new view."""
+    return original(size, slot, [(view, NEVER) for view, _ in standings])
 
-LARGE_VALUES = (
-    Mutant(
-        "heartbeats queue behind large values",
-        Kind.THIN,
-        lambda: patch.object(messaging, "URGENT", frozenset()),
-        frozenset({"Liveness"}),
-        seeds=20,
-    ),
-    Mutant(
-        "a message in flight is sent again",
-        Kind.THIN,
-        replacing(messaging.PeerSender, "_may_send", lambda *_: True),
-        frozenset({"Liveness"}),
-        seeds=100,
-    ),
-    Mutant(
-        "a candidate sends no heartbeats during phase 1",
-        Kind.THIN,
-        replacing(Replica, "_send_heartbeat", _only_as_leader(Replica._send_heartbeat)),
-        frozenset({"Liveness"}),
-        seeds=50,
-    ),
-    Mutant(
-        "a candidate gives up while phase 1 still makes progress",
-        Kind.THIN,
-        replacing(Replica, "_receive_pong", _gives_up(Replica._receive_pong)),
-        frozenset({"Liveness"}),
-        seeds=50,
-    ),
-)
+
+# Unsynced data in a node's Ray directory.
+
+
+@mutant(WatchedJournal, "append", Kind.FULL, "AnswersAreDurable", seeds=10)
+def _appends_later(original: Any, self: Journal, *arguments: Any) -> None:
+    """An acceptor answers before it has written to its journal."""
+    asyncio.get_running_loop().call_later(0.05, original, self, *arguments)
+
+
+@mutant(NodeDisk, "temp_dir", Kind.FULL, "AnswersAreDurable", seeds=50)
+def _outlives_its_node(self: NodeDisk) -> Any:
+    """Unsynced data are trusted after their node was started again."""
+    return self.root / "temp_dir"
+
+
+@mutant(_Tail, "add", Kind.FULL, "AnswersAreDurable", seeds=100)
+def _forgets_the_end(original: Any, self: _Tail, *arguments: Any) -> None:
+    """The tail of a journal does not say where the answered records end."""
+    original(self, *arguments)
+    self._numbers[1] = 0
+
+
+# Stuck executors.
+
+
+@mutant(Stall, "tick", Kind.STALLS, "StuckLeaderHandsOver", seeds=60)
+def _ignores_a_stall(*_: Any) -> None:
+    """A leader whose executor is stuck goes on leading."""
+
+
+# Large values.
+
+
+@mutant(messaging, "URGENT", Kind.THIN, "Liveness", seeds=20)
+def _nothing_is_urgent() -> frozenset[type]:
+    """Heartbeats queue behind large values."""
+    return frozenset()
+
+
+@mutant(messaging.PeerSender, "_may_send", Kind.THIN, "Liveness", seeds=100)
+def _always_sends(*_: Any) -> bool:
+    """A message in flight is sent again."""
+    return True
+
+
+@mutant(Replica, "_send_heartbeat", Kind.THIN, "Liveness", seeds=50)
+def _only_as_leader(original: Any, self: Replica, to: Any) -> None:
+    """A candidate sends no heartbeats during phase 1."""
+    if self.is_leader:
+        original(self, to)
+
+
+@mutant(Replica, "_receive_pong", Kind.THIN, "Liveness", seeds=50)
+def _gives_up(original: Any, self: Replica, *arguments: Any) -> None:
+    """A candidate gives up while phase 1 still makes progress."""
+    # Give a scout only one election timeout, whatever acceptors answer.
+    was_scouting, deadline_s = self.leader.is_scouting, self.election.deadline_s
+    original(self, *arguments)
+    if was_scouting and self.leader.is_scouting:
+        self.election.deadline_s = deadline_s

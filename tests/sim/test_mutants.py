@@ -10,38 +10,21 @@ from typing import cast
 
 import pytest
 
-from tests.sim.archive_mutants import ARCHIVE, CLOCKS
-from tests.sim.mutants import DISKS, LARGE_VALUES, PAXOS, STALLS, TEMP_DIR, VIEWS
+from tests.sim import archive_mutants, mutants, state_machine_mutants, storage_mutants
+from tests.sim.mutants import Mutant
 from tests.sim.run import Outcome, run
-from tests.sim.state_machine_mutants import COMPARISONS, GRANTS, LOCKS, QUARANTINES, STATE_MACHINE, THREADING
-from tests.sim.storage_mutants import STORAGE
 from tests.support.seeds import PATIENCE_S
 
 JOBS = 2
-MUTANTS = (
-    *PAXOS,
-    *STATE_MACHINE,
-    *THREADING,
-    *LOCKS,
-    *GRANTS,
-    *QUARANTINES,
-    *COMPARISONS,
-    *VIEWS,
-    *DISKS,
-    *STORAGE,
-    *TEMP_DIR,
-    *STALLS,
-    *LARGE_VALUES,
-    *ARCHIVE,
-    *CLOCKS,
-)
+MODULES = (mutants, state_machine_mutants, storage_mutants, archive_mutants)
+MUTANTS = [each for module in MODULES for each in vars(module).values() if isinstance(each, Mutant)]
 
 
 def caught(index: int) -> Outcome | None:
     """The first seed that breaks with this mutant by an invariant that it was made to break; None if none does."""
     mutant = MUTANTS[index]
     with mutant.patch():
-        for seed in range(mutant.first_seed, mutant.first_seed + mutant.seeds):
+        for seed in mutant.seeds:
             outcome = run(seed, mutant.kind)
             if outcome.invariant in mutant.invariants:
                 return outcome
@@ -60,10 +43,10 @@ def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome | None]:
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize(
-    "index",  # Every tenth shows, for each change, that the simulator can fail.
-    [pytest.param(at, id=each.name, marks=[pytest.mark.weekly] if at % 10 else []) for at, each in enumerate(MUTANTS)],
+    "index",
+    [pytest.param(at, id=each.name, marks=[pytest.mark.weekly] * each.is_weekly) for at, each in enumerate(MUTANTS)],
 )
 def test_a_mutant_is_caught(index: int, outcomes: dict[int, Outcome | None]) -> None:
     mutant, outcome = MUTANTS[index], outcomes[index]
-    assert outcome is not None, f"{mutant.seeds} seeds did not find it: {mutant.name}"
+    assert outcome is not None, f"{len(mutant.seeds)} seeds did not find it: {mutant.name}"
     assert run(outcome.seed, mutant.kind).failure == ""
