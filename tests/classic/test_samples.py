@@ -105,6 +105,10 @@ def test_a_job_may_be_a_dict() -> None:
         (Bank, [("open", 7), ("deposit", 7, 5)], "Account 7: balance = $5.00"),
         (Stack, [("append", 1)], "<Stack [1]>"),
         (JobManager, [("schedule", Job("backup", 1, 2))], "Job 1: backup @ 2"),
+        (Membership, [("add", "a"), ("add", "b")], "a b"),
+        (Pinger, [("add", "a"), ("add", "b")], "a b"),
+        (MeshMembership, [("add_group", "g", 3)], "g: Epoch: 1 Minimum Size: 3 Members: "),
+        (NameserverCoord, [("addnodetosubdomain", "x", 1, "b"), ("addnodetosubdomain", "x", 1, "a")], "x: 1 a b"),
     ],
 )
 def test_the_text_of_an_object_shows_its_contents(cls: type, calls: list[tuple[Any, ...]], shown: str) -> None:
@@ -218,21 +222,3 @@ def test_a_nameserver_coord_keeps_the_nodes_of_subdomains_by_type() -> None:
     assert story.call("x", "getnodes", "lock") == {}
     assert [story.call("x", "delsubdomain", "lock") for _ in range(2)] == [True, False]
     assert isinstance(story.fails("x", "getnodes", "lock"), KeyError)
-
-
-@pytest.mark.parametrize(
-    ("cls", "calls", "shown"),
-    [
-        (Membership, [("add", "a"), ("add", "b")], "a b"),
-        (Pinger, [("add", "a"), ("add", "b")], "a b"),
-        (MeshMembership, [("add_group", "g", 3)], "g: Epoch: 1 Minimum Size: 3 Members: "),
-        (NameserverCoord, [("addnodetosubdomain", "x", 1, "b"), ("addnodetosubdomain", "x", 1, "a")], "x: 1 a b"),
-    ],
-)
-def test_the_text_of_a_membership_object_shows_its_contents(
-    cls: type, calls: list[tuple[Any, ...]], shown: str
-) -> None:
-    story = Story(cls)
-    for method, *args in calls:
-        story.call("x", method, *args)
-    assert str(story.log.machines[0].objects.instances()[0][1]) == shown

@@ -47,8 +47,7 @@ Finds = list[tuple[str, NodeData]]
 def disk(tmp_path: Path) -> Disk:
     """A disk with all that a restart needs."""
     disk = Disk(tmp_path)
-    for index in range(3):
-        disk.vote(index, FIRST)
+    disk.vote_all(FIRST)
     return disk
 
 
@@ -369,8 +368,7 @@ def test_find_data_fails_if_the_newest_data_leave_between_two_scans(
 ) -> None:
     older = scan_disk(str(tmp_path), NAME)
     later = Disk(tmp_path / "later", OTHER, generation=1_700_000_000)
-    for index in range(3):
-        later.vote(index, FIRST)
+    later.vote_all(FIRST)
     newest = scan_disk(str(later.root), NAME)
     for left in ([], older):
         Nodes(monkeypatch, {"head": left, "data": newest}, {"head": left})
@@ -384,8 +382,7 @@ def test_unreadable_data_of_a_replaced_ensemble_are_ignored(disk: Disk, tmp_path
         flip(disk.directory(Role.ACCEPTOR, index) / FILE_NAME, 20, 0xFF)
     later = Disk(tmp_path, OTHER, generation=1_700_000_000)
     later.metadata = msgspec.structs.replace(later.metadata, replaced=(ENSEMBLE,))
-    for index in range(3):
-        later.vote(index, FIRST)
+    later.vote_all(FIRST)
     found, lack = judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))
     assert found is not None
     assert (found.plan.ensemble, found.plan.replaced, lack) == (OTHER, (ENSEMBLE,), "")
@@ -419,8 +416,7 @@ def damaged(disk: Disk, *slots: int, indices: tuple[int, ...] = (0, 1, 2)) -> li
 
 
 def test_find_data_fails_at_once_if_every_snapshot_is_damaged(disk: Disk, tmp_path: Path, answers: Scans) -> None:
-    for index in range(3):
-        disk.vote(index, dropped(50))
+    disk.vote_all(dropped(50))
     paths = damaged(disk, 50, 60)
     answers.left += [scan(disk)]
     with pytest.raises(ConfigurationError) as raised:
@@ -435,8 +431,7 @@ def test_find_data_fails_at_once_if_every_snapshot_is_damaged(disk: Disk, tmp_pa
 def test_one_intact_snapshot_is_enough(
     disk: Disk, tmp_path: Path, answers: Scans, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for index in range(3):
-        disk.vote(index, dropped(50))
+    disk.vote_all(dropped(50))
     paths = damaged(disk, 60, indices=(0, 2))
     disk.save(1, 50)
     answers.left += [scan(disk)]
@@ -453,8 +448,7 @@ def test_damaged_snapshots_are_ignored_if_the_log_is_complete(disk: Disk, tmp_pa
 def test_find_data_reads_unchanged_disks_once_while_it_waits_for_a_snapshot(
     disk: Disk, tmp_path: Path, answers: Scans
 ) -> None:
-    for index in range(3):
-        disk.vote(index, dropped(50))
+    disk.vote_all(dropped(50))
     damaged(disk, 60, indices=(0, 2))
     without = scan(disk)
     disk.save(1, 60)

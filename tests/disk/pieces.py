@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from concoord_ray.disk.acceptor_storage import DurableStorage
@@ -24,16 +24,11 @@ def accepted_slots(slots: range) -> list[Record]:
     return [accepted(slot) for slot in slots]
 
 
-@contextmanager
 def opened(
     directory: Path, *, ensemble: str = "e", role: Role = Role.ACCEPTOR, index: int = 0, incarnation: int = INCARNATION
-) -> Iterator[DurableStorage]:
+) -> closing[DurableStorage]:
     """Open the storage of a member, by default acceptor 0 of ensemble "e", and close it at the end."""
-    storage = DurableStorage(directory, ensemble=ensemble, role=role, index=index, incarnation=incarnation)
-    try:
-        yield storage
-    finally:
-        storage.close()
+    return closing(DurableStorage(directory, ensemble=ensemble, role=role, index=index, incarnation=incarnation))
 
 
 @contextmanager

@@ -63,6 +63,10 @@ class Disk:
             data.append([self.metadata, *told])
         return directory
 
+    def vote_all(self, *records: Record | View) -> list[Path]:
+        """Write the same data for the acceptors 0, 1 and 2."""
+        return [self.vote(index, *records) for index in range(3)]
+
     def save(self, index: int, *slots: int) -> Path:
         """Write a replica's snapshots of these slots."""
         directory = self.directory(Role.REPLICA, index)

@@ -198,7 +198,7 @@ def test_empty_and_missing_directories_have_no_data(disk: Disk) -> None:
 
 
 def test_the_metadata_is_read_from_any_undamaged_acceptor(disk: Disk) -> None:
-    directories = [disk.vote(index, FIRST) for index in range(3)]
+    directories = disk.vote_all(FIRST)
     for directory in directories[:2]:
         flip(directory / FILE_NAME, 20, 0xFF)
     assert scanned(disk).metadata == metadata(disk.root)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -49,19 +49,9 @@ def deaths(do: Callable[[], None]) -> Iterator[bool]:
     """Repeat ``do``, each time dying a step later, until it completes."""
     for steps in itertools.count():
         power = Power(steps)
-        patches = [patch.object(os, "fsync", power.step(os.fsync))]
-        patches += [
-            patch.object(Path, name, power.step(getattr(Path, name))) for name in ("rename", "replace", "unlink")
-        ]
-        try:
-            for each in patches:
-                each.start()
+        of_paths: dict[str, Any] = {name: power.step(getattr(Path, name)) for name in ("rename", "replace", "unlink")}
+        with suppress(Died), patch.object(os, "fsync", power.step(os.fsync)), patch.multiple(Path, **of_paths):
             do()
-        except Died:
-            pass
-        finally:
-            for each in patches:
-                each.stop()
         yield power.is_lost
         if not power.is_lost:
             return
@@ -76,19 +66,8 @@ def disk(tmp_path: Path) -> Disk:
     return Disk(tmp_path, first=BEGUN)
 
 
-def began(disk: Disk) -> None:
-    """Let the acceptors join the first view."""
-    for index in range(3):
-        disk.vote(index, BEGUN)
-
-
-@contextmanager
-def files_of(disk: Disk) -> Iterator[SnapshotFiles]:
-    files = SnapshotFiles(disk.directory(Role.REPLICA, 0), ensemble=ENSEMBLE)
-    try:
-        yield files
-    finally:
-        files.close()
+def files_of(disk: Disk) -> closing[SnapshotFiles]:
+    return closing(SnapshotFiles(disk.directory(Role.REPLICA, 0), ensemble=ENSEMBLE))
 
 
 def test_an_ensemble_that_never_began_is_not_restarted(disk: Disk) -> None:
@@ -100,8 +79,7 @@ def test_an_ensemble_that_never_began_is_not_restarted(disk: Disk) -> None:
 def test_the_previous_ensemble_is_restarted_if_the_recovered_one_never_began(disk: Disk, tmp_path: Path) -> None:
     disk.save_seed(0, SLOT)
     old = Disk(tmp_path / "old")
-    for index in range(3):
-        old.vote(index, FIRST)
+    old.vote_all(FIRST)
     ((_, kept),) = finds(old)
     found, lack = judge(
         str(disk.root), NAME, [*finds(disk), ("node", NodeData("f" * 32, {}, {}, may_have_begun=False)), ("node", kept)]
@@ -111,7 +89,7 @@ def test_the_previous_ensemble_is_restarted_if_the_recovered_one_never_began(dis
 
 
 def test_a_seed_on_any_node_counts_once_the_ensemble_has_begun(disk: Disk, tmp_path: Path) -> None:
-    began(disk)
+    disk.vote_all(BEGUN)
     assert "no replica's snapshot" in judge(str(disk.root), NAME, finds(disk))[1]
     other = Disk(tmp_path / "other")
     other.save_seed(3, SLOT)
@@ -123,7 +101,7 @@ def test_a_seed_on_any_node_counts_once_the_ensemble_has_begun(disk: Disk, tmp_p
 
 def test_a_damaged_seed_does_not_count(disk: Disk) -> None:
     directory = disk.save_seed(0, SLOT)
-    began(disk)
+    disk.vote_all(BEGUN)
     assert finds(disk)[0][1].replicas == {0: SLOT}
     seed = directory / f"seed-{SLOT:020}"
     flip(seed, seed.stat().st_size - 1, 1)
@@ -146,7 +124,7 @@ def test_a_crash_while_a_seed_is_written_leaves_nothing_to_restart(disk: Disk) -
 
 def test_a_crash_while_a_seed_becomes_a_snapshot_loses_nothing(disk: Disk) -> None:
     disk.save_seed(0, SLOT)
-    began(disk)
+    disk.vote_all(BEGUN)
 
     def begin() -> None:
         with files_of(disk) as files:

@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -19,13 +19,8 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from tests.disk.pieces import flipped
 
 
-@contextmanager
-def opened(directory: Path, ensemble: str = "e") -> Iterator[SnapshotFiles]:
-    files = SnapshotFiles(directory, ensemble=ensemble)
-    try:
-        yield files
-    finally:
-        files.close()
+def opened(directory: Path, ensemble: str = "e") -> closing[SnapshotFiles]:
+    return closing(SnapshotFiles(directory, ensemble=ensemble))
 
 
 def names(directory: Path) -> list[str]:

@@ -443,7 +443,7 @@ def test_objects_that_all_replicas_replay_differently_are_quarantined(replicas: 
             here.state(index)  # The set in this snapshot begins at 9000 again.
         assert [call(here, pool, "take") for pool in pools] == [9003, 9003]
         here.create(Counter)
-        restart(here)
+        here.restart(Role.REPLICA)
         for pool in pools:
             with pytest.raises(Quarantined, match=r"Ports\.take answers differently.*order of a set"):
                 call(here, pool, "take")
@@ -590,12 +590,6 @@ def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Library
     del sys.modules["renamed_library"]
 
 
-def restart(here: Members) -> None:
-    for step in (here.stop, here.start):
-        for index in range(here.config.replicas):
-            step(Role.REPLICA, index)
-
-
 def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: Library) -> None:
     library.release("Renamed")
     with members(**QUICK) as here:
@@ -603,7 +597,7 @@ def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: 
         with pytest.raises(ModuleNotFoundError, match=r"renamed_library.*not executed"):
             call(here, rows, "set", "a", library.row(1))
         library.release("Row")
-        restart(here)
+        here.restart(Role.REPLICA)
         assert call(here, rows, "keys") == [], "the replay has executed a call that was refused"
 
 
@@ -626,14 +620,14 @@ def test_answered_calls_outlive_a_library_that_is_broken_for_a_while(
         made = here.create(Map, {"a": library.row(7)}, name="made").object_id
         assert call(here, counter, "increment") == 1
         library.release(*release)
-        restart(here)
+        here.restart(Role.REPLICA)
         for each in (jobs, counter, made):
             with pytest.raises(Quarantined):
                 call(here, each, "qsize")
         with pytest.raises(Quarantined, match="stays quarantined"):
             here.client.call(Resume(jobs))
         library.release("Row")
-        restart(here)
+        here.restart(Role.REPLICA)
         here.client.call(Resume(jobs))
         here.client.call(Resume(made))
         assert (call(here, jobs, "get").n, call(here, jobs, "qsize")) == (1, 1)
@@ -648,7 +642,7 @@ def test_calls_that_cannot_be_replayed_are_dropped_only_on_request(library: Libr
         for key, value in (("a", 1), ("b", library.row(2)), ("c", 3)):
             call(here, rows, "set", key, value)
         library.release("Renamed")
-        restart(here)
+        here.restart(Role.REPLICA)
         with pytest.raises(Quarantined, match=r"2 answered calls.*renamed_library.*discard_calls"):
             here.client.call(Resume(rows))
         assert here.client.call(DiscardCalls(rows)) == 2
@@ -667,11 +661,11 @@ def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object
         call(here, counter, "increment", 5)
         token = [call(here, each, "acquire_fenced") for each in (stored, lock)][-1]
         library.release("Renamed")
-        restart(here)
+        here.restart(Role.REPLICA)
         assert call(here, lock, "inspect").holders[0].token == token
         here.client.call(Delete(rows))
         library.release("Row")
-        restart(here)
+        here.restart(Role.REPLICA)
         here.client.call(Resume(counter))
         assert call(here, counter, "increment") == 6
 
@@ -729,5 +723,5 @@ def test_a_library_with_other_results_does_not_change_the_past(library: Library,
         until(lambda: all(role._service.replica.truncation.durable_slot >= slot for role in roles))
         call(here, user, "add")
         library.release("Renamed")
-        restart(here)
+        here.restart(Role.REPLICA)
         assert call(here, user, "read") == 4

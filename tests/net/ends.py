@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from concoord_ray.net import peers
@@ -131,11 +131,33 @@ class Listener(peers.Listener):
 
         vars(self._log)["note"] = count
 
+    async def listen(self) -> Address:
+        """Start on a free port."""
+        return await self.start("127.0.0.1", 0)
+
     async def __aenter__(self) -> Listener:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+@contextlib.asynccontextmanager
+async def dialing(
+    address: Address,
+    handler: Handler | None = None,
+    expected: Member | None = None,
+    *,
+    identity: PeerIdentity = CLIENT,
+    secret: bytes = SECRET,
+    tls: Any = None,
+) -> AsyncIterator[Dialer]:
+    """Dial an address for the length of a block."""
+    dialer = Dialer(identity, secret, MAX_FRAME_BYTES, handler or Recorder(), expected, tls=tls)
+    dialer.dial(address)
+    yield dialer
+    dialer.close()
+    await dialer.wait_closed()
 
 
 class Pair:
@@ -148,7 +170,7 @@ class Pair:
         self.dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, self.client, REPLICA.member)
 
     async def __aenter__(self) -> Pair:
-        self.dialer.dial(await self.listener.start("127.0.0.1", 0))
+        self.dialer.dial(await self.listener.listen())
         await until(lambda: bool(self.server.connections and self.client.connections))
         return self
 

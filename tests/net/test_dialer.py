@@ -12,9 +12,9 @@ import pytest
 from concoord_ray.errors import ConfigurationError, Unauthorized
 from concoord_ray.net import connection, peers
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.peers import Backoff, Dialer
+from concoord_ray.net.peers import Backoff
 from concoord_ray.paxos.messages import Member, Role
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Pair, Recorder, until
+from tests.net.ends import CLIENT, REPLICA, SECRET, Listener, Pair, Recorder, dialing, until
 
 NEXT_LIFE = PeerIdentity("default", Member(Role.REPLICA, 0, 0xC0FFEE))
 
@@ -84,27 +84,18 @@ async def test_a_connection_that_closes_at_once_is_dialed_again_after_a_pause(mo
 async def test_a_dialer_connects_to_a_listener_that_starts_later() -> None:
     with socket.create_server(("127.0.0.1", 0)) as reserved:
         address = Address(*reserved.getsockname())
-    client = Recorder()
-    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client)
-    dialer.dial(address)
-    await asyncio.sleep(0.05)
-    assert dialer.connection is None
-    async with Listener() as listener:
+    async with Listener() as listener, dialing(address) as dialer:
+        await asyncio.sleep(0.05)
+        assert dialer.connection is None
         await listener.start(*address)
         await until(lambda: dialer.connection is not None)
-        dialer.close()
-        await dialer.wait_closed()
 
 
 async def test_another_incarnation_than_expected_is_dialed_again_and_never_opened() -> None:
     server, client = Recorder(), Recorder()
-    async with Listener(server, identity=NEXT_LIFE) as listener:
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member)
-        dialer.dial(await listener.start("127.0.0.1", 0))
-        await until(lambda: listener.refused.total() >= 2)
+    async with Listener(server, identity=NEXT_LIFE) as other, dialing(await other.listen(), client, REPLICA.member):
+        await until(lambda: other.refused.total() >= 2)
         assert client.connections == server.connections == []
-        dialer.close()
-        await dialer.wait_closed()
 
 
 @pytest.mark.parametrize(
@@ -119,35 +110,24 @@ async def test_another_incarnation_than_expected_is_dialed_again_and_never_opene
 async def test_a_refused_dialer_reports_the_error_and_waits(
     identity: PeerIdentity, secret: bytes, error: type[Exception]
 ) -> None:
-    async with Listener() as listener:
-        dialer = Dialer(identity, secret, MAX_FRAME_BYTES, Recorder())
-        dialer.dial(await listener.start("127.0.0.1", 0))
+    async with Listener() as listener, dialing(await listener.listen(), identity=identity, secret=secret) as dialer:
         await until(lambda: dialer.refusal is not None)
         assert isinstance(dialer.refusal, error)
         await asyncio.sleep(0.2)  # many times _RECONNECT_MAX_S
         assert listener.refused.total() == 1
-        dialer.close()
-        await dialer.wait_closed()
 
 
 async def test_a_refused_dialer_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "_REFUSED_RETRY_S", 0.02)
-    async with Listener() as listener:
-        dialer = Dialer(CLIENT, b"w" * 32, MAX_FRAME_BYTES, Recorder())
-        dialer.dial(await listener.start("127.0.0.1", 0))
+    async with Listener() as listener, dialing(await listener.listen(), secret=b"w" * 32):
         await until(lambda: listener.refused.total() >= 3)
-        dialer.close()
-        await dialer.wait_closed()
 
 
 @pytest.mark.parametrize("address", [Address("127.0.0.1", 70000), Address("x" * 70 + ".example", 1)])
 async def test_invalid_addresses_are_reported(address: Address) -> None:
-    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder())
-    dialer.dial(address)
-    await until(lambda: dialer.refusal is not None)
-    assert isinstance(dialer.refusal, ConfigurationError)
-    dialer.close()
-    await dialer.wait_closed()
+    async with dialing(address) as dialer:
+        await until(lambda: dialer.refusal is not None)
+        assert isinstance(dialer.refusal, ConfigurationError)
 
 
 async def test_a_listener_that_never_answers_is_dialed_again_after_a_timeout(
@@ -164,11 +144,8 @@ async def test_a_listener_that_never_answers_is_dialed_again_after_a_timeout(
         writer.close()
 
     server = await asyncio.start_server(mute, "127.0.0.1", 0)
-    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder())
-    dialer.dial(Address(*server.sockets[0].getsockname()))
-    await until(lambda: greeted >= 3)
-    dialer.close()
-    await dialer.wait_closed()
+    async with dialing(Address(*server.sockets[0].getsockname())):
+        await until(lambda: greeted >= 3)
     server.close()
     await server.wait_closed()
     # The same failure again and again is one warning.
@@ -180,12 +157,9 @@ async def test_close_during_a_dial_leaves_no_connection() -> None:
     for turns in range(40):
         server, client = Recorder(), Recorder()
         async with Listener(server) as listener:
-            dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client)
-            dialer.dial(await listener.start("127.0.0.1", 0))
-            for _ in range(turns):
-                await asyncio.sleep(0)
-            dialer.close()
-            await dialer.wait_closed()
+            async with dialing(await listener.listen(), client) as dialer:
+                for _ in range(turns):
+                    await asyncio.sleep(0)
             assert dialer.connection is None
             assert len(client.ended) == len(client.connections)
         assert len(server.ended) == len(server.connections)

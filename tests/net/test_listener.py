@@ -35,7 +35,7 @@ HELLO = frame(msgspec.msgpack.encode(Hello(CLIENT, b"n" * 32)))
 async def test_connections_that_fail_the_handshake_are_closed_and_counted(says: bytes, refusal: RefusalReason) -> None:
     recorder = Recorder()
     async with Listener(recorder) as listener:
-        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger = await Stranger.to(await listener.listen())
         stranger.say(says)
         await stranger.hear_end()
         await until(lambda: len(listener._handshakes) == 0)
@@ -46,7 +46,7 @@ async def test_connections_that_fail_the_handshake_are_closed_and_counted(says: 
 
 async def test_connections_that_end_during_the_handshake_are_counted() -> None:
     async with Listener() as listener:
-        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger = await Stranger.to(await listener.listen())
         stranger.say(HELLO[:20])
         await stranger.leave()
         await until(lambda: listener.refused.total() == 1)
@@ -57,7 +57,7 @@ async def test_connections_that_end_during_the_handshake_are_counted() -> None:
 async def test_a_slow_handshake_times_out_in_any_state(monkeypatch: pytest.MonkeyPatch, says: bytes) -> None:
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.05)
     async with Listener() as listener:
-        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger = await Stranger.to(await listener.listen())
         stranger.say(says)
         await stranger.hear_end()
         assert listener.refused == {RefusalReason.TIMEOUT: 1}
@@ -67,7 +67,7 @@ async def test_a_slow_handshake_times_out_in_any_state(monkeypatch: pytest.Monke
 async def test_a_handshake_may_arrive_byte_by_byte() -> None:
     recorder = Recorder()
     async with Listener(recorder) as listener:
-        stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+        stranger = await Stranger.to(await listener.listen())
         handshake = ConnectorHandshake(CLIENT, SECRET)
         for byte in frame(handshake.start()):
             stranger.say(bytes([byte]))
@@ -87,7 +87,7 @@ async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.Monke
     monkeypatch.setattr(peers, "_PATIENCE_S", 60.0)
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 600.0)
     async with Listener() as listener:
-        address = await listener.start("127.0.0.1", 0)
+        address = await listener.listen()
         patient = [await Stranger.to(address), await Stranger.to(address)]
         await until(lambda: len(listener._handshakes) == 2)
         one_more = await Stranger.to(address)
@@ -106,7 +106,7 @@ async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.Mon
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
     monkeypatch.setattr(peers, "_PATIENCE_S", 0.1)
     async with Listener() as listener:
-        address = await listener.start("127.0.0.1", 0)
+        address = await listener.listen()
         silent = [await Stranger.to(address), await Stranger.to(address)]
         await until(lambda: len(listener._handshakes) == 2)
         await asyncio.sleep(0.2)  # The time that each has in any case.
@@ -127,7 +127,7 @@ async def test_authenticated_connections_do_not_count_for_the_limit(monkeypatch:
 
 async def test_refusals_are_logged_at_most_once_a_second_with_counts(caplog: pytest.LogCaptureFixture) -> None:
     async with Listener() as listener:
-        address = await listener.start("127.0.0.1", 0)
+        address = await listener.listen()
         for number in range(20):
             stranger = await Stranger.to(address)
             stranger.say(b"\xff" * 4)
@@ -199,7 +199,7 @@ def test_random_bytes_never_open_a_connection(parts: list[bytes]) -> None:
     async def main() -> None:
         recorder = Recorder()
         async with Listener(recorder) as listener:
-            stranger = await Stranger.to(await listener.start("127.0.0.1", 0))
+            stranger = await Stranger.to(await listener.listen())
             for part in parts:
                 stranger.say(part)
                 await asyncio.sleep(0)

@@ -98,9 +98,9 @@ async def test_closing_links_accept_no_new_targets() -> None:
 async def test_a_member_that_has_moved_is_dialed_at_its_new_address() -> None:
     peers, servers = Peers(ends.CLIENT, SECRET, Config(), Recorder()), [ends.Recorder(), ends.Recorder()]
     async with ends.Listener(servers[0]) as old, ends.Listener(servers[1]) as new:
-        peers.aim(Role.REPLICA, [Target(REPLICA.member, await old.start("127.0.0.1", 0))])
+        peers.aim(Role.REPLICA, [Target(REPLICA.member, await old.listen())])
         await ends.until(lambda: bool(servers[0].connections))
-        moved = Target(REPLICA.member, await new.start("127.0.0.1", 0))
+        moved = Target(REPLICA.member, await new.listen())
         peers.aim(Role.REPLICA, [moved])
         await ends.until(lambda: bool(servers[0].ended and servers[1].connections))
         peers.aim(Role.REPLICA, [moved])  # A repetition changes nothing.

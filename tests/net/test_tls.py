@@ -10,9 +10,9 @@ import pytest
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, handshake, peers, probe
-from concoord_ray.net.handshake import Address, RefusalReason
+from concoord_ray.net.handshake import RefusalReason
 from concoord_ray.net.peers import Dialer
-from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Recorder, Stranger, until
+from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Recorder, Stranger, dialing, until
 from tests.support.certificates import use
 
 Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
@@ -51,9 +51,8 @@ def test_errors_name_missing_and_invalid_certificate_files(
 
 async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
     client = Recorder()
-    dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, REPLICA.member, tls=contexts[1])
-    async with Listener(Recorder(echo=True), tls=contexts[0]) as listener:
-        dialer.dial(await listener.start("127.0.0.1", 0))
+    listener = Listener(Recorder(echo=True), tls=contexts[0])
+    async with listener, dialing(await listener.listen(), client, REPLICA.member, tls=contexts[1]) as dialer:
         await until(lambda: dialer.connection is not None)
         (connection,) = client.connections
         sent = [b"small", b"L" * (2 << 20), b"small again"]
@@ -62,15 +61,13 @@ async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
         await until(lambda: len(client.payloads) == len(sent))
         assert client.payloads == sent
         assert handshake.channel_binding(connection._transport)
-        dialer.close()
-        await dialer.wait_closed()
-        assert client.ended == [connection]
+    assert client.ended == [connection]
 
 
 async def test_every_tls_connection_has_its_own_binding(contexts: Contexts) -> None:
     server, client = Recorder(), Recorder()
     async with Listener(server, tls=contexts[0]) as listener:
-        address = await listener.start("127.0.0.1", 0)
+        address = await listener.listen()
         dialers = [Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, client, tls=contexts[1]) for _ in range(3)]
         for dialer in dialers:
             dialer.dial(address)
@@ -93,16 +90,12 @@ async def test_a_certificate_of_another_ca_is_refused(
     theirs = handshake.from_environment()
     assert ours is not None
     assert theirs is not None
-    async with Listener(tls=ours[0]) as listener:
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=theirs[1])
-        dialer.dial(await listener.start("127.0.0.1", 0))
+    async with Listener(tls=ours[0]) as listener, dialing(await listener.listen(), tls=theirs[1]) as dialer:
         await until(lambda: dialer.refusal is not None)
         assert isinstance(dialer.refusal, ConfigurationError)
         assert "use certificates of one CA" in str(dialer.refusal)
         await until(lambda: listener.refused.total() == 1)
         assert listener.refused == {RefusalReason.TLS: 1}
-        dialer.close()
-        await dialer.wait_closed()
 
 
 async def test_a_dialer_without_a_certificate_is_refused(contexts: Contexts, certificates: Path) -> None:
@@ -110,14 +103,10 @@ async def test_a_dialer_without_a_certificate_is_refused(contexts: Contexts, cer
     bare.check_hostname = False
     bare.load_verify_locations(certificates / "ca.pem")
     server = Recorder()
-    async with Listener(server, tls=contexts[0]) as listener:
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=bare)
-        dialer.dial(await listener.start("127.0.0.1", 0))
+    async with Listener(server, tls=contexts[0]) as listener, dialing(await listener.listen(), tls=bare):
         await until(lambda: listener.refused.total() >= 1)
         assert listener.refused[RefusalReason.TLS] >= 1
         assert server.connections == []
-        dialer.close()
-        await dialer.wait_closed()
 
 
 async def test_connections_without_tls_are_refused_by_a_tls_port(
@@ -128,7 +117,7 @@ async def test_connections_without_tls_are_refused_by_a_tls_port(
     monkeypatch.setattr(peers, "_PATIENCE_S", 0.01)
     monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
     async with Listener(tls=contexts[0]) as listener:
-        address = await listener.start("127.0.0.1", 0)
+        address = await listener.listen()
         garbage, mute, one_more = [await Stranger.to(address) for _ in range(3)]
         garbage.say(b"\x00" * 64)
         for stranger in (garbage, mute, one_more):
@@ -142,17 +131,13 @@ async def test_connections_without_tls_are_refused_by_a_tls_port(
 async def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
     contexts: Contexts, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Listener() as listener:
-        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[1])
-        dialer.dial(Address("127.0.0.1", (await listener.start("127.0.0.1", 0)).port))
+    async with Listener() as listener, dialing(await listener.listen(), tls=contexts[1]):
         await until(lambda: listener.refused.total() >= 1)
-        dialer.close()
-        await dialer.wait_closed()
     assert "It looks like TLS: set Ray's RAY_USE_TLS alike" in caplog.text
 
 
 async def test_a_member_answers_a_probe_over_tls(contexts: Contexts) -> None:
     async with Listener(tls=contexts[0]) as listener:
-        address = await listener.start("127.0.0.1", 0)
+        address = await listener.listen()
         assert await asyncio.to_thread(probe.is_member, address, REPLICA.ensemble, 20.0)
         assert not await asyncio.to_thread(probe.is_member, address, "another", 20.0)

@@ -33,17 +33,9 @@ def test_all_members_restart_with_their_data(is_removed: bool) -> None:
         if is_removed:
             shutil.rmtree(next(temp_dir.iterdir()).rename(temp_dir / "removed"), ignore_errors=True)
             until(lambda: len([*temp_dir.glob("*/*/tail"), *temp_dir.glob("*/*/snapshot-*[0-9]")]) == 5)
-        restart_all(here)
+        here.restart(Role.ACCEPTOR, Role.REPLICA)
         assert here.client.call(increment) == 101
         assert not any(report.data_fault for report in here.directory().members)
-
-
-def restart_all(here: Members) -> None:
-    everybody = [key for key in here.roles if key[0] is not Role.REGISTRY]
-    for member in everybody:
-        here.stop(*member)
-    for member in everybody:
-        here.start(*member)
 
 
 @contextlib.contextmanager
@@ -73,7 +65,7 @@ def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
                 here.client.call(increment)
             until(lambda: any(report.data_fault for report in here.directory().members))
             assert not any(report.durable_slot for report in here.directory().members)
-            restart_all(here)
+            here.restart(Role.ACCEPTOR, Role.REPLICA)
         assert here.client.call(increment) == 51
 
 

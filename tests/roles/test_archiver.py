@@ -136,10 +136,7 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
     assert archived.count_in(state_at(archived.chain, after_ns)) == 80
     with pytest.raises(ConfigurationError, match="is ambiguous"):
         state_at(archived.chain, within_ns)
-    until_s = time.monotonic() + PATIENCE_S
-    while "by 691,200.0 s" not in "".join(_clock_notes(archived.ensemble.directory().members)):
-        assert time.monotonic() < until_s
-        time.sleep(0.01)
+    until(lambda: "by 691,200.0 s" in "".join(_clock_notes(archived.ensemble.directory().members)), PATIENCE_S)
 
 
 @pytest.mark.parametrize(
@@ -282,9 +279,7 @@ def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(a
     assert "Another cluster has taken over" in archived.await_report(lambda report: report.fenced).fenced
     with pytest.raises(ConcoordError):
         archived.add(1)
-    until_s = time.monotonic() + PATIENCE_S
-    while not ((view := archived.ensemble.directory().newest_view()) and view.is_last):
-        assert time.monotonic() < until_s
+    until(lambda: (view := archived.ensemble.directory().newest_view()) and view.is_last, PATIENCE_S)
     assert archived.last().owner == other
 
 

@@ -16,12 +16,12 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import Manifest, ManifestKind, Successor
 from concoord_ray.cluster.initial_snapshot import unloaded
-from concoord_ray.errors import ArchiveUnavailable
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.supervisor import Supervisor
 from tests.integration.waiting import until
 from tests.machine.log import calling
+from tests.roles.test_archiver import refuse
 from tests.support.members import PATIENCE_S, Members, members
 
 
@@ -44,10 +44,6 @@ class Pair:
 
     def claim(self, release: Manifest) -> None:
         assert self.chain.claim(run_info(self.green.boot(Role.REPLICA, 0)), release)
-
-
-def refuse(*_: object) -> None:
-    raise ArchiveUnavailable("The bucket is down.")
 
 
 @pytest.fixture

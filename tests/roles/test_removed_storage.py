@@ -38,7 +38,6 @@ def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Pat
         for _ in range(50):
             here.client.call(increment)
         until(lambda: any(report.dropped_below for report in here.directory().members))
-        everybody = [key for key in here.roles if key[0] is not Role.REGISTRY]
         voters = [here.roles[Role.ACCEPTOR, index].messenger.me for index in range(3)]
         with here.paused():
             shutil.rmtree(storage.rename(tmp_path / "removed"))
@@ -47,10 +46,7 @@ def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Pat
         slot = max(here.applied_slots())
         until(lambda: all(reach(here.boot(Role.REPLICA, index).data_directory()) >= slot for index in range(2)))
         until(lambda: len(list(storage.glob("*/*/acceptor-?/acceptor.sqlite"))) == 3 and not faults(here))
-        for member in everybody:
-            here.stop(*member)
-        for member in everybody:
-            here.start(*member)
+        here.restart(Role.ACCEPTOR, Role.REPLICA)
         assert here.client.call(increment) == 101
         assert [here.roles[Role.ACCEPTOR, index].messenger.me for index in range(3)] == voters
 

@@ -62,6 +62,11 @@ class FakePeers:
         self.closed.append(member)
 
 
+@pytest.fixture
+def peers() -> FakePeers:
+    return FakePeers()
+
+
 # Replies to clients.
 
 
@@ -122,7 +127,8 @@ def test_a_client_with_too_many_unread_replies_is_disconnected() -> None:
 # Large values to peers.
 
 
-def to_peers(peers: FakePeers) -> PeerSender:
+@pytest.fixture
+def sender(peers: FakePeers) -> PeerSender:
     return PeerSender(peers, 0.25)
 
 
@@ -144,25 +150,20 @@ def sent_to(
         P1b(0, BALLOT, BALLOT, 5, (PValue(BALLOT, 5, LARGE),), None, 0),
     ],
 )
-def test_a_large_value_is_not_sent_over_a_full_connection(message: Any) -> None:
-    peers = FakePeers()
+def test_a_large_value_is_not_sent_over_a_full_connection(peers: FakePeers, sender: PeerSender, message: Any) -> None:
     peers.crowded.add(SLOW)
-    sender = to_peers(peers)
     assert sent_to(peers, sender, message, 0.0, (SLOW, QUICK)) == [QUICK]
     peers.crowded.clear()
     assert sent_to(peers, sender, message, 0.25, (SLOW, QUICK)) == [SLOW]
 
 
-def test_a_small_value_is_always_sent() -> None:
-    peers = FakePeers()
+def test_a_small_value_is_always_sent(peers: FakePeers, sender: PeerSender) -> None:
     peers.crowded.add(SLOW)
-    sender, message = to_peers(peers), P2a(0, BALLOT, 5, b"small")
+    message = P2a(0, BALLOT, 5, b"small")
     assert [sent_to(peers, sender, message, now_s, (SLOW,)) for now_s in (0.0, 0.1)] == [[SLOW], [SLOW]]
 
 
-def test_a_large_value_is_repeated_after_a_while_or_a_lost_connection() -> None:
-    peers = FakePeers()
-    sender = to_peers(peers)
+def test_a_large_value_is_repeated_after_a_while_or_a_lost_connection(peers: FakePeers, sender: PeerSender) -> None:
     one, other = P2a(0, BALLOT, 5, LARGE), P2a(0, BALLOT, 6, LARGE)
     assert sent_to(peers, sender, one, 0.0) == sent_to(peers, sender, other, 0.0) == [QUICK]
     assert sent_to(peers, sender, one, 100.0) == sent_to(peers, sender, other, 100.0) == []
@@ -175,19 +176,15 @@ def test_a_large_value_is_repeated_after_a_while_or_a_lost_connection() -> None:
     assert sent_to(peers, sender, one, 106.0) == [QUICK]
 
 
-def test_decisions_are_not_repeated_while_their_first_slot_is_on_its_way() -> None:
+def test_decisions_are_not_repeated_while_their_first_slot_is_on_its_way(peers: FakePeers, sender: PeerSender) -> None:
     """A heartbeat overtakes the decisions that it counts, so a follower asks for decisions that are on their way."""
-    peers = FakePeers()
-    sender = to_peers(peers)
     assert sent_to(peers, sender, Decisions(0, 5, (LARGE, LARGE), 7), 0.0) == [QUICK]
     assert sent_to(peers, sender, Decisions(0, 6, (LARGE, LARGE), 8), 0.1) == []
     assert sent_to(peers, sender, Decisions(0, 7, (LARGE,), 8), 0.1) == [QUICK]
     assert sent_to(peers, sender, P2a(0, BALLOT, 5, LARGE), 0.1) == [QUICK]
 
 
-def test_the_cost_of_a_value_does_not_grow_with_those_on_their_way() -> None:
-    peers = FakePeers()
-    sender = to_peers(peers)
+def test_the_cost_of_a_value_does_not_grow_with_those_on_their_way(peers: FakePeers, sender: PeerSender) -> None:
     values = [P2a(0, BALLOT, slot, LARGE[: 70 << 10]) for slot in range(300)]
     for value in values:
         assert sent_to(peers, sender, value, 0.0) == [QUICK]
@@ -199,9 +196,7 @@ def test_the_cost_of_a_value_does_not_grow_with_those_on_their_way() -> None:
     assert all(sent_to(peers, sender, value, 2.3) == [QUICK] for value in values)
 
 
-def test_decisions_that_left_later_are_remembered_longer() -> None:
-    peers = FakePeers()
-    sender = to_peers(peers)
+def test_decisions_that_left_later_are_remembered_longer(peers: FakePeers, sender: PeerSender) -> None:
     assert sent_to(peers, sender, Decisions(0, 5, (LARGE, LARGE), 7), 0.0) == [QUICK]
     peers.has_left = True
     assert sent_to(peers, sender, Decisions(0, 4, (LARGE, LARGE, LARGE), 7), 1.0) == [QUICK]
@@ -209,9 +204,7 @@ def test_decisions_that_left_later_are_remembered_longer() -> None:
     assert sent_to(peers, sender, Decisions(0, 6, (LARGE,), 7), 5.0) == [QUICK]
 
 
-def test_heartbeats_and_pings_are_urgent_and_values_are_not() -> None:
-    peers = FakePeers()
-    sender = to_peers(peers)
+def test_heartbeats_and_pings_are_urgent_and_values_are_not(peers: FakePeers, sender: PeerSender) -> None:
     for message in (P2a(0, BALLOT, 5, b"v"), Heartbeat(0, BALLOT, 5, 0), Ping(0, 1, 0), Decisions(0, 5, (b"v",), 6)):
         sent_to(peers, sender, message, 0.0)
     assert peers.urgent == [False, True, True, False]
@@ -220,7 +213,9 @@ def test_heartbeats_and_pings_are_urgent_and_values_are_not() -> None:
 # Requests to the leader.
 
 
-async def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_wait_until_the_connection_has_room(
+    peers: FakePeers, sent: Sent, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = LeaderClient(boot(Role.CLIENT), None, NoDiscovery())
 
     def submit(*seqs: int) -> None:
@@ -228,7 +223,6 @@ async def test_requests_wait_until_the_connection_has_room(sent: Sent, monkeypat
             client.requests.submit(Request(Entry(7, seq, (), b"")), 0.0)
         client.perform()
 
-    peers = FakePeers()
     monkeypatch.setattr(client.messenger.peers, "has_room", peers.has_room)
     monkeypatch.setattr(client.messenger.peers, "when_room", peers.when_room)
     client.connected(LEADER)

@@ -35,15 +35,12 @@ class Disk:
         files.write = self.write  # type: ignore[method-assign]
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
-        self._wait()
+        assert threading.current_thread() is not threading.main_thread(), "the loop waits for the disk"
+        assert self.works.wait(PATIENCE_S)
         return self._write(slot, data)
 
     def keep(self, slot: int) -> None:
         self.store.keep(Snapshot(slot, ChunkedBytes((b"at %d" % slot,))), Learner(), lambda: self.kept.append(slot))
-
-    def _wait(self) -> None:
-        assert threading.current_thread() is not threading.main_thread(), "the loop waits for the disk"
-        assert self.works.wait(PATIENCE_S)
 
 
 async def test_close_waits_for_the_disk(tmp_path: Path) -> None:

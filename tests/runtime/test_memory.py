@@ -10,7 +10,7 @@ from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import when
-from tests.machine.log import Client, Log, calling, error, no_handles
+from tests.machine.log import Client, calling, error, no_handles
 
 
 class OutOfMemory:
@@ -73,9 +73,9 @@ def test_a_memory_error_of_a_guard_goes_to_the_waiting_callers(client: Client) -
     ("method", "kind"),
     [("give", TypeError), ("give_reduced", TypeError), ("fail", ValueError), ("fail_itself", OutOfMemoryError)],
 )
-def test_memory_errors_while_a_reply_is_encoded_do_not_stop_the_replica(method: str, kind: type[Exception]) -> None:
-    log = Log()
-    client = log.open()
+def test_memory_errors_while_a_reply_is_encoded_do_not_stop_the_replica(
+    client: Client, method: str, kind: type[Exception]
+) -> None:
     assert isinstance(error(client.ask(calling(client.create(Failing), method))), kind)
 
 
@@ -94,19 +94,17 @@ def test_objects_that_raise_memory_errors_have_digests() -> None:
 
 @pytest.mark.parametrize("method", ["give", "fail", "fail_itself"])
 def test_a_replica_without_free_memory_stops_when_it_encodes_a_reply(
-    method: str, monkeypatch: pytest.MonkeyPatch
+    client: Client, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = Log()
-    client = log.open()
     failing = client.create(Failing)
     monkeypatch.setattr(limits, "has_memory", lambda: False)
     with pytest.raises(MemoryError):
         client.ask(calling(failing, method))
 
 
-def test_a_replica_without_free_memory_stops_when_it_evaluates_a_guard(monkeypatch: pytest.MonkeyPatch) -> None:
-    log = Log()
-    client = log.open()
+def test_a_replica_without_free_memory_stops_when_it_evaluates_a_guard(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     glutton = client.create(Glutton)
     client.park(glutton, "eat")
     monkeypatch.setattr(limits, "has_memory", lambda: False)

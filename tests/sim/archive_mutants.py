@@ -8,7 +8,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from concoord_ray.archive import manifest, upload_policy
+from concoord_ray.archive import manifest as manifests
+from concoord_ray.archive import upload_policy
 from concoord_ray.archive.chain import Chain, ChainEnd, key_of
 from concoord_ray.archive.manifest import Manifest
 from concoord_ray.archive.timeline import ClockReading, Stretch, continued
@@ -118,7 +119,7 @@ def _expires_by_wall_time(self: Calls) -> Any:
     return self.wall_ns
 
 
-@mutant(manifest, "continued", Kind.CLOCKS, "RestoresAreOfTheirMoment", seeds=20)
+@mutant(manifests, "continued", Kind.CLOCKS, "RestoresAreOfTheirMoment", seeds=20)
 def _sees_no_jump(before: Sequence[Stretch], manifest: int, readings: Sequence[ClockReading], **_: Any) -> Any:
     """The archive keeps the highest wall time."""
     stretches = continued(before, manifest, readings)

@@ -4,8 +4,7 @@ A mutant patches the code under test, and nothing in production knows of it. ``s
 many seeds, from ``first_seed`` on, must break, by one of ``invariants``. The bounds are several times what each needed
 when it was written; rare ones start close to a seed that showed them then.
 
-Here are the mistakes in Paxos; ``state_machine_mutants``, ``storage_mutants`` and ``archive_mutants`` have
-the others.
+Those in Paxos are here; ``state_machine_mutants``, ``storage_mutants`` and ``archive_mutants`` have the others.
 """
 
 from __future__ import annotations
@@ -110,9 +109,9 @@ def _takes_first(scout: Any, accepted: Any) -> None:
 
 
 @mutant(View, "quorum", Kind.PROTOCOL, "ChosenByMajority", seeds=5)
-def _one_too_few(view: Any) -> Any:
+def _one_too_few(self: View) -> int:
     """A quorum is one acceptor too small."""
-    return len(view.acceptors) // 2
+    return len(self.acceptors) // 2
 
 
 @mutant(Leader, "receive_p2b", Kind.PROTOCOL, "ChosenByMajority", seeds=20)

@@ -158,7 +158,7 @@ def _frees_all_levels(self: DRLock, token: int | None = None) -> None:
     seeds=50,
     weekly=False,
 )
-def _is_everybodys(original: Any, self: DLock, owner: Any) -> Any:
+def _is_everybodys(self: DLock, owner: Any) -> Any:
     """Any caller can re-enter an RLock."""
     return self.locked()
 

@@ -324,11 +324,7 @@ def generated(rng: random.Random, model: Model, processes: int, count: int, lost
                 idle.append(next_process)
                 next_process += 1
             else:
-                done.append(
-                    Operation(
-                        process, "x", operation.op, operation.args, operation.invoked_ns, now_ns, operation.result
-                    )
-                )
+                done.append(replace(operation, returned_ns=now_ns))
                 idle.append(process)
     return [*done, *(each.reopened() for each in [*called.values(), *effective.values()])]
 
@@ -349,9 +345,7 @@ def take_effect(model: Model, state: Any, operation: Operation) -> tuple[State, 
         result = state[0] == operation.args[0]
     else:
         result = after if operation.op == "increment" else None
-    return after, Operation(
-        operation.process, "x", operation.op, operation.args, operation.invoked_ns, operation.invoked_ns, result
-    )
+    return after, replace(operation, returned_ns=operation.invoked_ns, result=result)
 
 
 def mutations(rng: random.Random, operations: Sequence[Operation], count: int) -> Iterator[list[Operation]]:
@@ -388,10 +382,7 @@ def test_a_lost_update_in_a_large_history_is_found() -> None:
     first, second = increments[300], increments[301]
     # A lost update: both returned the same value.
     wrong = list(operations)
-    each = operations[second]
-    wrong[second] = Operation(
-        each.process, "x", each.op, each.args, each.invoked_ns, each.returned_ns, operations[first].result
-    )
+    wrong[second] = replace(operations[second], result=operations[first].result)
     assert len(check(wrong, Counter())) == 1
 
 

@@ -56,10 +56,6 @@ class Net:
         return [data[0] for data in self.recorders[member].data()]
 
 
-def calm(flavour: Flavour) -> NetworkProfile:
-    return NetworkProfile(flavour=flavour)
-
-
 def test_datagrams_are_lost_and_duplicated_and_reordered() -> None:
     net = Net(NetworkProfile(flavour=Flavour.DATAGRAM, loss_probability=0.2, duplicate_probability=0.2))
     net.send(A, B, *range(200))
@@ -83,7 +79,7 @@ def test_connections_are_reliable_and_keep_the_order(seed: int) -> None:
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_a_partition_blocks_both_ways_and_heals(flavour: Flavour) -> None:
-    net = Net(calm(flavour))
+    net = Net(NetworkProfile(flavour=flavour))
     fault = net.network.routes.partition("a", "bc")
     net.world.run(10.0)
     for sender, to in ((A, B), (B, A), (B, C)):
@@ -100,7 +96,7 @@ def test_a_partition_blocks_both_ways_and_heals(flavour: Flavour) -> None:
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_an_asymmetric_cut_blocks_one_way(flavour: Flavour) -> None:
-    net = Net(calm(flavour))
+    net = Net(NetworkProfile(flavour=flavour))
     net.network.routes.cut([("a", "b")])
     net.send(A, B, 1)
     net.send(B, A, 2)
@@ -109,7 +105,7 @@ def test_an_asymmetric_cut_blocks_one_way(flavour: Flavour) -> None:
 
 
 def test_a_route_is_cut_until_all_of_its_cuts_are_repaired() -> None:
-    net = Net(calm(Flavour.DATAGRAM))
+    net = Net(NetworkProfile(flavour=Flavour.DATAGRAM))
     first, second = net.network.routes.partition("a", "bc"), net.network.routes.cut([("a", "b")])
     net.network.routes.repair(first)
     net.send(A, B, 1)
@@ -124,7 +120,7 @@ def test_a_route_is_cut_until_all_of_its_cuts_are_repaired() -> None:
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
 def test_a_clogged_route_holds_everything_until_it_is_unclogged(flavour: Flavour) -> None:
-    net = Net(calm(flavour))
+    net = Net(NetworkProfile(flavour=flavour))
     fault = net.network.routes.clog([("a", "b")])
     net.send(A, B, 1, 2, 3)
     net.send(B, A, 9)
@@ -148,7 +144,7 @@ def test_a_short_cut_only_delays_a_connection() -> None:
 
 
 def test_a_long_cut_closes_the_connection_loses_its_messages_and_reconnects() -> None:
-    net = Net(calm(Flavour.CONNECTION))
+    net = Net(NetworkProfile(flavour=Flavour.CONNECTION))
     fault = net.network.routes.partition("a", "b")
     net.send(A, B, 1)
     net.world.run(10.0)
@@ -165,7 +161,7 @@ def test_a_long_cut_closes_the_connection_loses_its_messages_and_reconnects() ->
 
 
 def test_a_cut_that_changes_its_direction_still_closes_the_connection() -> None:
-    net = Net(calm(Flavour.CONNECTION))
+    net = Net(NetworkProfile(flavour=Flavour.CONNECTION))
     first = net.network.routes.cut([("a", "b")])
     net.world.run(0.1)
     net.network.routes.cut([("b", "a")])
@@ -198,7 +194,7 @@ def test_a_crash_closes_connections_with_or_without_delivering_sent_messages(flu
 
 
 def test_messages_are_copies() -> None:
-    net = Net(calm(Flavour.CONNECTION))
+    net = Net(NetworkProfile(flavour=Flavour.CONNECTION))
     buffer = bytearray(b"before")
     net.network.send(A, B, memoryview(buffer))  # type: ignore[arg-type]
     buffer[:] = b"after!"

@@ -6,6 +6,7 @@ More of them: ``python -m tests.sim --kind KIND --seeds 20000``. ``CONCOORD_SIM_
 from __future__ import annotations
 
 import os
+from collections import Counter
 
 import pytest
 
@@ -17,6 +18,15 @@ SEEDS = int(os.environ.get("CONCOORD_SIM_SEEDS", "500"))
 #: Number of seeds that run whole roles: each takes as long as ten of consensus alone.
 WHOLE = SEEDS // 3
 JOBS = 2
+
+
+def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
+    """Run so many seeds, check that none breaks an invariant, and return the counts of their events."""
+    summary = summarize(run_many(simulator_seeds(seeds), kind, JOBS), kind)
+    print(f"\n{summary}")
+    assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
+    assert summary.seeds == seeds
+    return summary.counts
 
 
 @pytest.mark.promise
@@ -41,15 +51,12 @@ JOBS = 2
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
-    summary = summarize(run_many(simulator_seeds(seeds), kind, JOBS), kind)
-    print(f"\n{summary}")
-    assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
-    assert summary.seeds == seeds
+    counts = counts_of_sound_runs(kind, seeds)
     if SEED:  # A few fresh seeds may be untypical by chance. The fixed ones show that the runs prove something.
         return
     least = 25 if kind is Kind.IDLE else 50  # Those clients pause on purpose, so that keys expire.
-    assert summary.counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
-    assert summary.counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
+    assert counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
+    assert counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
 
 
 @pytest.mark.promise
@@ -57,25 +64,19 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_keeps_all_invariants() -> None:
     seeds = (20 if SEED else 8) * SEEDS  # They are quick, but fewer do where they are the same every time.
-    summary = summarize(run_many(simulator_seeds(seeds), Kind.PROTOCOL, JOBS), Kind.PROTOCOL)
-    print(f"\n{summary}")
-    assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
-    assert summary.seeds == seeds
-    assert summary.counts["elections"] > 2 * seeds, "leaders hardly change: the run proves nothing"
-    assert summary.counts["views"] > seeds // 2, "views hardly change"
-    assert summary.counts["snapshots"] > seeds // 10, "replicas hardly ever fall behind the log"
+    counts = counts_of_sound_runs(Kind.PROTOCOL, seeds)
+    assert counts["elections"] > 2 * seeds, "leaders hardly change: the run proves nothing"
+    assert counts["views"] > seeds // 2, "views hardly change"
+    assert counts["snapshots"] > seeds // 10, "replicas hardly ever fall behind the log"
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() -> None:
     seeds = SEEDS // 2
-    summary = summarize(run_many(simulator_seeds(seeds), Kind.THIN, JOBS), Kind.THIN)
-    print(f"\n{summary}")
-    assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
-    assert summary.seeds == seeds
-    assert summary.counts["elections"] > 2 * seeds, "leaders hardly change: the run proves nothing"
-    assert summary.counts["slots"] > 5 * seeds, "hardly anything is decided"
+    counts = counts_of_sound_runs(Kind.THIN, seeds)
+    assert counts["elections"] > 2 * seeds, "leaders hardly change: the run proves nothing"
+    assert counts["slots"] > 5 * seeds, "hardly anything is decided"
 
 
 @pytest.mark.parametrize(("kind", "seeds"), [(Kind.FULL, 2), (Kind.THREADING, 2), (Kind.PROTOCOL, 4)])

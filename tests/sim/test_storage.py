@@ -22,7 +22,7 @@ from concoord_ray.paxos.messages import Promised, Record, Role, Truncated
 from tests.disk.pieces import HIGH, START, VIEW, accepted, opened, records
 from tests.sim.invariants import Broken
 from tests.sim.real_disk import ServedAsWritten, Written, new_directory
-from tests.sim.run import report, run, run_many, summarize
+from tests.sim.run import run, run_many
 from tests.sim.scenario import Kind
 from tests.sim.storage_faults import (
     LOG,
@@ -42,8 +42,8 @@ from tests.sim.storage_faults import (
     torn_log,
     write_image,
 )
-from tests.sim.test_seeds import JOBS, SEEDS
-from tests.support.seeds import PATIENCE_S, SEED, simulator_seeds
+from tests.sim.test_seeds import JOBS, SEEDS, counts_of_sound_runs
+from tests.support.seeds import PATIENCE_S, SEED
 
 #: Least number of events in every CI run, per hundred seeds.
 SEEN = {
@@ -65,13 +65,10 @@ SEEN = {
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_real_files_keeps_all_invariants() -> None:
-    summary = summarize(run_many(simulator_seeds(SEEDS), Kind.STORAGE, JOBS), Kind.STORAGE)
-    print(f"\n{summary}")
-    assert not summary.failures, "\n".join(report(each) for each in summary.failures[:3])
-    assert summary.seeds == SEEDS
+    counts = counts_of_sound_runs(Kind.STORAGE, SEEDS)
     if SEED:  # Fresh seeds may lack a rare fault by chance.
         return
-    rare = {name: summary.counts[name] for name, least in SEEN.items() if summary.counts[name] * 100 < least * SEEDS}
+    rare = {name: counts[name] for name, least in SEEN.items() if counts[name] * 100 < least * SEEDS}
     assert not rare, "this hardly happens: the storm proves nothing about it"
 
 

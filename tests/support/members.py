@@ -117,6 +117,13 @@ class Members:
         """Stop a member."""
         self._run(self.roles.pop((role, index)).stop())
 
+    def restart(self, *roles: Role) -> None:
+        """Stop all members of these roles, and then start them again."""
+        everybody = [key for key in self.roles if key[0] in roles]
+        for step in (self.stop, self.start):
+            for member in everybody:
+                step(*member)
+
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Let no member take a step during a block. The work that their threads have begun ends first."""

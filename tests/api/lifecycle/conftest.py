@@ -167,8 +167,23 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return it
 
 
+def holder() -> Plan:
+    """Return the plan of the run that holds the name "here"."""
+    plan = gcs.find_plan("here")
+    assert plan is not None
+    return plan
+
+
+class Died(BaseException):
+    """The process ends here, as by Ctrl-C."""
+
+
+def die() -> None:
+    raise Died
+
+
 class Elsewhere:
-    """Another process, simulated by a thread. ``join`` raises its error."""
+    """Another process, simulated by a thread."""
 
     def __init__(self, does: Callable[[], Any]) -> None:
         self._does = does
@@ -182,28 +197,27 @@ class Elsewhere:
         except BaseException as error:
             self._error = error
 
-    def join(self) -> None:
-        """Wait for its end."""
+    def finish(self) -> None:
+        """Wait for its end, and raise its error."""
         self._thread.join(PATIENCE_S)
         assert not self._thread.is_alive()
         if self._error is not None:
             raise self._error
 
 
-class Stop:
-    """A point where a process pauses until the test lets it go on."""
+class Paused(Elsewhere):
+    """Another process that has reached a point, and pauses there until ``finish``."""
 
-    def __init__(self) -> None:
-        self._come, self._go = threading.Event(), threading.Event()
+    def __init__(self, cluster: Cluster, point: str, does: Callable[[], Any]) -> None:
+        self._has_come, self._may_go_on = threading.Event(), threading.Event()
+        cluster.at(point, self._pause)
+        super().__init__(does)
+        assert self._has_come.wait(PATIENCE_S)
 
-    def __call__(self) -> None:
-        self._come.set()
-        assert self._go.wait(PATIENCE_S)
+    def _pause(self) -> None:
+        self._has_come.set()
+        assert self._may_go_on.wait(PATIENCE_S)
 
-    def wait(self) -> None:
-        """Wait until a process is there."""
-        assert self._come.wait(PATIENCE_S)
-
-    def go_on(self) -> None:
-        """Let the process go on."""
-        self._go.set()
+    def finish(self) -> None:
+        self._may_go_on.set()
+        super().finish()

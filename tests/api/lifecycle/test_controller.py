@@ -23,19 +23,11 @@ from concoord_ray.handover.controller import Controller
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import run_info
-from tests.api.lifecycle.conftest import Cluster
+from tests.api.lifecycle.conftest import Cluster, Died, die
 
 #: An owner that counts as silent at once, and whose clock was far ahead.
 GENERATION = 4 * 10**15
 OTHER_OWNER = RunInfo("other", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9})
-
-
-class Death(BaseException):
-    """The controller's process ends here."""
-
-
-def die() -> None:
-    raise Death
 
 
 @pytest.fixture
@@ -79,7 +71,7 @@ def test_a_controller_that_dies_while_it_replaces_a_vanished_owner_goes_on_after
 
     monkeypatch.setattr(Chain, "claim", claim_and_tell)
     cluster.at(point, die)
-    with pytest.raises(Death):
+    with pytest.raises(Died):
         work(guest)
     run, last = work(guest), chain.end().manifest
     assert run is not None
@@ -91,7 +83,7 @@ def test_a_controller_that_dies_while_it_replaces_a_vanished_owner_goes_on_after
 def test_a_controller_that_dies_while_it_stops_its_guest_frees_the_name(cluster: Cluster, config: Config) -> None:
     guest = guest_with(config, DesiredState.LEAVE)
     cluster.at("leave", die)
-    with pytest.raises(Death):
+    with pytest.raises(Died):
         work(guest)
     assert work(guest) is None
 

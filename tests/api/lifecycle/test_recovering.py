@@ -19,17 +19,9 @@ from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import header
-from tests.api.lifecycle.conftest import Cluster, Elsewhere, Stop, state
+from tests.api.lifecycle.conftest import Cluster, Died, Elsewhere, Paused, die, holder, state
 
 OLD = "e" * 32
-
-
-class Died(BaseException):
-    """The process has died."""
-
-
-def die() -> None:
-    raise Died
 
 
 def fail() -> None:
@@ -45,12 +37,6 @@ def lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
     ensemble.init("here")
     cluster.replicas.update({(OLD, 0): 480, (OLD, 1): 500})
     return cluster
-
-
-def holder() -> Plan:
-    plan = gcs.find_plan("here")
-    assert plan is not None
-    return plan
 
 
 def begins_at(cluster: Cluster) -> int:
@@ -78,35 +64,29 @@ def kept() -> Rescued:
 def test_recover_begins_at_the_slot_of_the_most_advanced_replica(lost: Cluster, tmp_path: Path) -> None:
     new = recovery.recover("here")
     assert new.id == holder().ensemble != OLD
+    assert holder().generation
+    assert holder().rescued is None, "the kept state is forgotten once the ensemble runs"
     assert begins_at(lost) == 500
     assert lost.runs_of("here") == {holder().run_id}
     assert list(tmp_path.iterdir()) == []
 
 
 def test_init_waits_for_the_end_of_a_recovery(lost: Cluster) -> None:
-    seeding = Stop()
-    lost.at("seed", seeding)
-    recovering = Elsewhere(lambda: recovery.recover("here"))
-    seeding.wait()
+    recovering = Paused(lost, "seed", lambda: recovery.recover("here"))
     with pytest.raises(ConfigurationError, match=r"recovery.*not finished.*concoord\.recover\('here'\)"):
         ensemble.init("here", timeout_s=0.0)
     waiting = Elsewhere(lambda: ensemble.init("here"))
-    seeding.go_on()
-    recovering.join()
-    waiting.join()
+    recovering.finish()
+    waiting.finish()
     assert begins_at(lost) == 500
 
 
 def test_init_begins_no_other_ensemble_during_a_recovery(lost: Cluster) -> None:
     """Even if it has waited for the end of the old one."""
-    leaving = Stop()
-    lost.at("leave", leaving)
-    recovering = Elsewhere(lambda: recovery.recover("here"))
-    leaving.wait()
+    recovering = Paused(lost, "leave", lambda: recovery.recover("here"))
     waiting = Elsewhere(lambda: ensemble.init("here"))
-    leaving.go_on()
-    recovering.join()
-    waiting.join()
+    recovering.finish()
+    waiting.finish()
     assert begins_at(lost) == 500
 
 
@@ -209,14 +189,10 @@ def test_recover_names_the_machine_that_has_the_kept_state(lost: Cluster) -> Non
 
 
 def test_the_later_of_two_recoveries_wins(lost: Cluster) -> None:
-    seeding = Stop()
-    lost.at("seed", seeding)
-    first = Elsewhere(lambda: recovery.recover("here"))
-    seeding.wait()
+    first = Paused(lost, "seed", lambda: recovery.recover("here"))
     second = recovery.recover("here")
-    seeding.go_on()
     with pytest.raises(ConfigurationError, match="was stopped while it was starting"):
-        first.join()
+        first.finish()
     assert holder().ensemble == second.id
     assert begins_at(lost) == 500
     assert lost.runs_of("here") == {holder().run_id}
@@ -290,12 +266,6 @@ def test_a_backup_of_a_development_version_is_refused_before_anything_is_stopped
         recovery.recover("here", source=path)
     assert (holder().ensemble, lost.running, path.read_bytes()) == (OLD, running, written)
     assert gcs.is_running(holder())
-
-
-def test_the_kept_state_is_forgotten_once_the_ensemble_runs(lost: Cluster) -> None:
-    recovery.recover("here")
-    assert holder().generation
-    assert holder().rescued is None
 
 
 def test_a_repeated_recovery_uses_the_kept_state(lost: Cluster) -> None:

@@ -18,15 +18,7 @@ from concoord_ray.errors import ConfigurationError, QuorumLost
 from concoord_ray.handover import observer
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from tests.api.lifecycle.conftest import PATIENCE_S, Cluster, Elsewhere, Stop
-
-
-class Interrupted(BaseException):
-    """An interrupt, as by Ctrl-C."""
-
-
-def interrupt() -> None:
-    raise Interrupted
+from tests.api.lifecycle.conftest import PATIENCE_S, Cluster, Died, Paused, die, holder
 
 
 def cannot_be_placed() -> None:
@@ -59,34 +51,23 @@ def test_a_failed_start_leaves_nothing_behind(cluster: Cluster) -> None:
 
 
 def test_a_helper_of_an_abandoned_start_stops_its_members(cluster: Cluster) -> None:
-    helping, placing = Stop(), Stop()
-    cluster.at("start", placing)
-    first = Elsewhere(lambda: ensemble.init("here"))
-    placing.wait()
-    cluster.at("start", helping)
-    second = Elsewhere(lambda: ensemble.init("here"))
-    helping.wait()
+    first = Paused(cluster, "start", lambda: ensemble.init("here"))
+    second = Paused(cluster, "start", lambda: ensemble.init("here"))
     cluster.at("started", cannot_be_placed)
-    placing.go_on()
     with pytest.raises(ConfigurationError, match="could not place"):
-        first.join()
-    helping.go_on()
+        first.finish()
     with pytest.raises(ConfigurationError, match="has given up"):
-        second.join()
+        second.finish()
     assert not cluster.running
     assert ensemble.init("here").status().id
 
 
 def test_an_interrupted_start_keeps_an_ensemble_that_another_finished(cluster: Cluster) -> None:
-    first_is_placing = Stop()
-    cluster.at("start", first_is_placing)
-    first = Elsewhere(lambda: ensemble.init("here"))
-    first_is_placing.wait()
+    first = Paused(cluster, "start", lambda: ensemble.init("here"))
     second = ensemble.init("here")
-    cluster.at("started", interrupt)
-    first_is_placing.go_on()
-    with pytest.raises(Interrupted):
-        first.join()
+    cluster.at("started", die)
+    with pytest.raises(Died):
+        first.finish()
     assert cluster.running
     assert ensemble.init("here").id == second.id
 
@@ -124,31 +105,19 @@ def test_a_slow_init_keeps_its_run_if_another_finished_the_start(cluster: Cluste
     cluster.at("put", lambda: finished.append(ensemble.init("here")))
     mine = ensemble.init("here")
     assert finished[0].id == mine.id
-    plan = gcs.find_plan("here")
-    assert plan is not None
+    plan = holder()
     assert gcs.is_running(plan)
     assert gcs.find_valid_view(plan) is not None
 
 
-def scanned_slowly(cluster: Cluster) -> tuple[Stop, Elsewhere]:
-    """Begin to start the ensemble from its data, and stop at the search for them."""
-    scanning = Stop()
-    cluster.at("scan", scanning)
-    slow = Elsewhere(lambda: ensemble.init("here", storage="/x"))
-    scanning.wait()
-    return scanning, slow
-
-
 @pytest.mark.usefixtures("durable")
 def test_a_slow_start_from_disks_does_not_undo_a_resize(cluster: Cluster) -> None:
-    scanning, slow = scanned_slowly(cluster)
+    slow = Paused(cluster, "scan", lambda: ensemble.init("here", storage="/x"))
     ensemble.init("here", storage="/x")
-    plan = gcs.find_plan("here")
-    assert plan is not None
+    plan = holder()
     layout = gcs.find_layout(plan)
     gcs.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
-    scanning.go_on()
-    slow.join()
+    slow.finish()
     assert gcs.find_plan("here") == plan
     assert gcs.find_layout(plan).size == Size(5, 5)
     assert cluster.runs_of("here") == {plan.run_id}
@@ -157,13 +126,12 @@ def test_a_slow_start_from_disks_does_not_undo_a_resize(cluster: Cluster) -> Non
 @pytest.mark.usefixtures("durable")
 def test_init_scans_the_disks_again_if_the_ensemble_ran_meanwhile(cluster: Cluster) -> None:
     """The data have changed since they were found."""
-    scanning, slow = scanned_slowly(cluster)
+    slow = Paused(cluster, "scan", lambda: ensemble.init("here", storage="/x"))
     ensemble.init("here", storage="/x")
     ensemble.shutdown("here")
     scanned_again: list[bool] = []
     cluster.at("scan", lambda: scanned_again.append(True))
-    scanning.go_on()
-    slow.join()
+    slow.finish()
     assert scanned_again
     assert len(cluster.runs_of("here")) == 1
 
@@ -171,26 +139,20 @@ def test_init_scans_the_disks_again_if_the_ensemble_ran_meanwhile(cluster: Clust
 @pytest.mark.usefixtures("durable")
 def test_a_slow_shutdown_does_not_stop_the_next_run(cluster: Cluster) -> None:
     ensemble.init("here", storage="/x")
-    leaving = Stop()
-    cluster.at("leave", leaving)
-    slow = Elsewhere(lambda: ensemble.shutdown("here"))
-    leaving.wait()
+    slow = Paused(cluster, "leave", lambda: ensemble.shutdown("here"))
     ensemble.shutdown("here")
     ensemble.init("here", storage="/x")
     runs = set(cluster.running)
     assert runs
-    leaving.go_on()
-    slow.join()
+    slow.finish()
     assert cluster.running == runs
-    plan = gcs.find_plan("here")
-    assert plan is not None
-    assert gcs.is_running(plan)
+    assert gcs.is_running(holder())
 
 
 def test_an_interrupted_shutdown_can_be_repeated(cluster: Cluster) -> None:
     ensemble.init("here")
-    cluster.at("leave", interrupt)
-    with pytest.raises(Interrupted):
+    cluster.at("leave", die)
+    with pytest.raises(Died):
         ensemble.shutdown("here")
     with pytest.raises(ConfigurationError, match=r"being stopped.*concoord\.shutdown"):
         ensemble.init("here", timeout_s=0.0)
@@ -234,8 +196,7 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
     cluster.at("gone", lambda: begun.append(ensemble.init("here", storage="/x")))
     ensemble.shutdown("here")
     assert len(begun) == 1
-    plan = gcs.find_plan("here")
-    assert plan is not None
+    plan = holder()
     assert cluster.runs_of("here") == {plan.run_id}
     assert set(actors.actor_names(plan)) == {plan.actor_name(*member) for member in actors.members_of(plan)}
 
