@@ -32,7 +32,7 @@ def _sees_no_successor(self: ChainWriter) -> None:
 
 
 @mutant(Chain, "append", Kind.ARCHIVE, "WritersKnowTheChain", seeds=60)
-def _trusts_its_put(original: Any, self: Chain, manifest: Manifest, *more: Any) -> ChainEnd:
+def _trusts_its_put(original: Any, self: Chain, manifest: Manifest, *more: Any) -> Any:
     """A put under a deleted number counts."""
     with patch.object(Chain, "_is_whole", lambda *_: True):
         return original(self, manifest, *more)

@@ -187,7 +187,7 @@ def _answers_first(original: Any, self: GroupCommit, records: Any, release: Call
     seeds=50,
     weekly=False,
 )
-def _keeps_its_incarnation(self: Cluster, former: Any) -> Any:
+def _keeps_its_incarnation(self: Any, former: Any) -> Any:
     """An acceptor that lost its disk keeps its incarnation."""
     return former
 
