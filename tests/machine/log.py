@@ -113,6 +113,12 @@ class Log:
         self.time_ns += round(seconds * SECOND_NS)
         return self.decide()
 
+    def look(self, command: Command) -> Reply:
+        """Return the first state machine's reply to a read."""
+        reply = self.machines[0].read(Entry(1, -1, (), encode_message(command)))
+        assert reply is not None
+        return reply
+
     def open(self, ttl_s: float = 10.0) -> Client:
         self._nonce += 1
         opening = Entry(0, self._nonce, (), encode_message(OpenSession(int(ttl_s * SECOND_NS), "a test")))

@@ -21,7 +21,10 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        stamped = Batch(self.time_ns, self.time_ns, entries, rules_version=RULES_VERSION)
+        raised = tuple((each.slot, each.objects[0]) for each in self.applied.raised)
+        stamped = Batch(
+            self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, rules_version=RULES_VERSION
+        )
         batch = encode_message(replace(stamped, applied_below=len(self.batches), replied=tuple(self.applied.replied)))
         outcomes = []
         for machine in self.machines:

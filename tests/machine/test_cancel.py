@@ -46,9 +46,13 @@ def test_a_call_that_arrives_after_its_cancel_is_refused(log: Log, client: Clien
     assert result(client.read(counter, "getvalue")) == 0
 
 
-def test_cancelling_an_unacknowledged_acquire_releases_the_lock(log: Log, client: Client, other: Client) -> None:
+@pytest.mark.parametrize("was_woken", [False, True])
+def test_a_cancelled_acquire_releases_the_lock(log: Log, client: Client, other: Client, was_woken: bool) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
+    if was_woken:
+        client.park(lock, "acquire")
+        other.call(lock, "release")
     granted = client.seq
     other.park(lock, "acquire")
     replies = client.send(Cancel(granted))
@@ -60,18 +64,6 @@ def test_cancelling_an_unacknowledged_acquire_releases_the_lock(log: Log, client
     assert result(replies[-1]) == CancelResult.GIVEN_BACK
     (again,) = log.decide(client.again(granted, calling(lock, "acquire")))
     assert refused(again) == "CallCancelled"
-
-
-def test_cancelling_an_acquire_that_was_woken_releases_the_lock(log: Log) -> None:
-    holder, woken, other = log.open(), log.open(), log.open()
-    lock = holder.create(Lock)
-    holder.call(lock, "acquire")
-    parked = woken.park(lock, "acquire")
-    other.park(lock, "acquire")
-    holder.call(lock, "release")
-    replies = woken.send(Cancel(parked))
-    assert replies[0].session == other.session
-    assert result(replies[-1]) == CancelResult.GIVEN_BACK
 
 
 class Pair:
@@ -117,8 +109,7 @@ def test_cancel_releases_all_locks_that_a_call_has_taken(waits: bool, log: Log) 
 
 
 @pytest.mark.parametrize("how", ["cancelled", "given up", "session ended"])
-def test_locks_taken_by_a_waiting_call_are_released_when_it_ends(how: str) -> None:
-    log = Log()
+def test_locks_taken_by_a_waiting_call_are_released_when_it_ends(log: Log, how: str) -> None:
     other, client = log.open(), log.open()
     pair = client.create(Pair)
     other.call(pair, "only_second")
@@ -162,6 +153,7 @@ def test_cancel_undoes_acquires_and_puts(name: str, client: Client) -> None:
 #: Calls that stay applied, since others may have gone on because of them.
 STAYING: dict[str, tuple[type, tuple[Any, ...], str, str]] = {
     "barrier": (objects.Barrier, (1,), "wait", "inspect"),
+    "counter": (Counter, (), "increment", "getvalue"),
     "event": (objects.Event, (), "set", "is_set"),
     "latch": (objects.CountDownLatch, (2,), "count_down", "count"),
     "shutdown": (objects.Queue, (), "shutdown", "inspect"),
@@ -169,7 +161,7 @@ STAYING: dict[str, tuple[type, tuple[Any, ...], str, str]] = {
 
 
 @pytest.mark.parametrize("name", STAYING)
-def test_cancel_does_not_undo_signals_to_others(name: str, client: Client) -> None:
+def test_cancel_does_not_undo_ordinary_methods_or_signals(name: str, client: Client) -> None:
     cls, args, method, state = STAYING[name]
     thing = client.create(cls, *args)
     client.call(thing, method)
@@ -244,14 +236,6 @@ def test_a_timeout_before_the_grant_withdraws_the_call(log: Log) -> None:
     assert (told.seq, refused(told)) == (parked, "CallTimeout")
     assert result(reply) == CancelResult.WITHDRAWN
     assert holder.call(lock, "release") is None
-
-
-def test_cancel_does_not_undo_ordinary_methods(client: Client) -> None:
-    counter = client.create(Counter)
-    client.call(counter, "increment")
-    done = client.seq
-    assert result(client.ask(Cancel(done))) == CancelResult.APPLIED
-    assert result(client.read(counter, "getvalue")) == 1
 
 
 def test_cancelling_a_failed_acquire_releases_nothing(client: Client, other: Client) -> None:

@@ -15,45 +15,21 @@ def counter(client: Client) -> int:
     return client.create(Counter)
 
 
-def test_a_resent_command_is_answered_but_not_executed_again(log: Log, client: Client, counter: int) -> None:
-    once = client.entry(calling(counter, "increment"))
-    (first,) = log.decide(once)
-    for _ in range(3):
-        assert log.decide(once) == [first]
-    assert result(client.read(counter, "getvalue")) == 1
-
-
-def test_a_command_twice_in_one_batch_is_executed_once(log: Log, client: Client, counter: int) -> None:
-    once = client.entry(calling(counter, "increment"))
-    replies = log.decide(once, once)
-    assert [result(reply) for reply in replies] == [1, 1]
-
-
-def test_a_resent_command_gets_the_same_exception_again(log: Log, client: Client) -> None:
+@pytest.mark.parametrize("method", ["append", "append_and_raise"])
+def test_a_resent_command_is_answered_alike_but_not_executed_again(log: Log, client: Client, method: str) -> None:
     register = client.create(Register)
-    once = client.entry(calling(register, "append_and_raise", "x"))
-    (first,) = log.decide(once)
-    assert log.decide(once) == [first]
+    once = client.entry(calling(register, method, "x"))
+    first, second = log.decide(once, once)
+    assert [second, *log.decide(once), *log.decide(once)] == [first] * 3
     assert result(client.read(register, "get")) == ["x"]
 
 
-def test_a_command_resent_after_its_acknowledgement_has_an_unknown_outcome(log: Log, client: Client) -> None:
-    counter = client.create(Counter)
+@pytest.mark.parametrize("has_arrived", [True, False], ids=["resent", "given up while under way"])
+def test_an_acknowledged_command_does_not_execute(log: Log, client: Client, counter: int, has_arrived: bool) -> None:
     once = client.entry(calling(counter, "increment"))
-    log.decide(once)
-    client.send(Acknowledge(), (once.seq, once.seq))
-    (again,) = log.decide(once)
-    assert refused(again) == "OutcomeUnknown"
-    assert result(client.read(counter, "getvalue")) == 1
-
-
-def test_a_command_acknowledged_before_it_arrives_never_executes(log: Log, client: Client, counter: int) -> None:
-    """The caller gave the call up while its request was still under way."""
-    late = client.entry(calling(counter, "increment"))
-    client.send(Acknowledge(), (late.seq, late.seq))
-    (reply,) = log.decide(late)
-    assert refused(reply) == "OutcomeUnknown"
-    assert result(client.read(counter, "getvalue")) == 0
+    log.decide(*[once] * has_arrived, client.entry(Acknowledge(), (once.seq, once.seq)))
+    assert refused(*log.decide(once)) == "OutcomeUnknown"
+    assert result(client.read(counter, "getvalue")) == has_arrived
 
 
 def test_a_command_can_acknowledge_the_previous_one(client: Client, counter: int) -> None:
@@ -67,17 +43,8 @@ def test_answers_are_kept_until_they_are_acknowledged(log: Log, client: Client, 
         client.call(counter, "increment")
     session = log.machines[0].state.sessions[client.session]
     assert len(session.answers) == 51
-    client.send(Acknowledge(), (1, 51))
-    assert session.answers == {}
-    assert session.acknowledged.ranges() == ((1, 52),)
-
-
-def test_acknowledge_commands_need_no_acknowledgement(log: Log, client: Client) -> None:
-    for _ in range(5):
-        assert result(client.ask(Acknowledge())) is None
-    session = log.machines[0].state.sessions[client.session]
-    assert session.answers == {}
-    assert session.acknowledged.ranges() == ((1, 5),)
+    assert [result(client.ask(Acknowledge(), (1, 51))) for _ in range(5)] == [None] * 5
+    assert (session.answers, session.acknowledged.ranges()) == ({}, ((1, 56),)), "these need no acknowledgement"
 
 
 def test_calls_after_a_parked_call_can_be_acknowledged(log: Log, client: Client, other: Client) -> None:
@@ -124,16 +91,11 @@ def test_acknowledging_a_parked_call_ends_its_wait(log: Log) -> None:
     assert [r.session for r in replies] == [next_one.session, holder.session]
 
 
-@pytest.mark.parametrize("seq", [0, -1])
-def test_commands_with_a_seq_below_one_are_refused(seq: int, log: Log, client: Client, counter: int) -> None:
-    (reply,) = log.decide(client.again(seq, calling(counter, "increment")))
-    assert refused(reply) == "ProtocolViolation"
-    assert result(client.read(counter, "getvalue")) == 0
-
-
-def test_a_request_of_an_unknown_session_never_executes(log: Log, client: Client, counter: int) -> None:
-    (reply,) = log.decide(Entry(999, 1, (), encode_message(calling(counter, "increment"))))
-    assert refused(reply) == "SessionExpired"
+@pytest.mark.parametrize(
+    ("session", "seq", "told"), [(1, 0, "ProtocolViolation"), (1, -1, "ProtocolViolation"), (9, 1, "SessionExpired")]
+)
+def test_a_command_needs_a_session_and_a_seq(session: int, seq: int, told: str, client: Client, counter: int) -> None:
+    assert refused(*client.log.decide(Client(client.log, session).again(seq, calling(counter, "increment")))) == told
     assert result(client.read(counter, "getvalue")) == 0
 
 

@@ -27,7 +27,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import split_header
 from concoord_ray.store import group_data
 from concoord_ray.store.object_table import refuse
-from tests.machine.log import Handle, calling, creation, refused, result
+from tests.machine.log import Client, Handle, calling, creation, refused, result
 from tests.machine.restored import RestoredLog
 from tests.pickling.releases import Load
 from tests.store.test_upgrade import FIRST, SECOND, double
@@ -54,9 +54,12 @@ class FreezingLog(RestoredLog):
         return self.decide()
 
 
-def test_every_use_of_a_frozen_group_gets_its_answer() -> None:
-    log = FreezingLog()
-    client = log.open()
+@pytest.fixture
+def log() -> FreezingLog:
+    return FreezingLog()
+
+
+def test_every_use_of_a_frozen_group_gets_its_answer(log: FreezingLog, client: Client) -> None:
     lock, table = client.create(Lock, name="lock"), client.create(Map)
     condition = client.create(Condition, Handle(lock))
     client.call(lock, "acquire")
@@ -79,8 +82,7 @@ def test_every_use_of_a_frozen_group_gets_its_answer() -> None:
 
 
 @pytest.mark.parametrize("restores", [False, True])
-def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(restores: bool) -> None:
-    log = FreezingLog()
+def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(log: FreezingLog, restores: bool) -> None:
     client, gone = log.open(), log.open()
     queue = client.create(WorkQueue, retry_delay=0)
     client.call(queue, "put_many", ["gone", "task", "alive", "cancelled"])
@@ -102,8 +104,7 @@ def test_thawing_keeps_live_holders_and_releases_what_ended_ones_held(restores: 
     assert other.call(queue, "receive").item == "alive"
 
 
-def test_alarms_ring_after_the_thaw() -> None:
-    log = FreezingLog()
+def test_alarms_ring_after_the_thaw(log: FreezingLog) -> None:
     client, gone = log.open(), log.open()
     lock = client.create(Lock)
     gone.call(lock, "acquire", linger=5)
@@ -115,9 +116,7 @@ def test_alarms_ring_after_the_thaw() -> None:
     assert result(client.only(log.pass_time(6))) is True
 
 
-def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
-    log = FreezingLog()
-    client = log.open()
+def test_a_group_whose_library_is_missing_waits_for_it(log: FreezingLog, client: Client, load: Load) -> None:
     source = "class Thing:\n def __repr__(self): return 'thing'"
     table = client.create(Map, {"a": load(source, folder="/site-packages").Thing()})
     counter = client.create(Counter, 4)
@@ -138,9 +137,7 @@ def test_a_group_whose_library_is_missing_waits_for_it(load: Load) -> None:
 
 
 @pytest.mark.parametrize(("source", "total"), [(FIRST, 3), (SECOND, 102)], ids=["same", "new"])
-def test_an_upgrade_thaws(load: Load, source: str, total: int) -> None:
-    log = FreezingLog()
-    client = log.open()
+def test_an_upgrade_thaws(log: FreezingLog, client: Client, load: Load, source: str, total: int) -> None:
     account = client.create(load(FIRST).Account)
     client.call(account, "add")
     client.call(account, "share", 1)
@@ -209,9 +206,7 @@ def test_an_upgrade_continues_without_a_value_that_cannot_be_pickled(load: Load,
     assert (client.call(bad[0], "show"), client.call(counter, "increment")) == (([1, 2], None), 5)
 
 
-def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(load: Load) -> None:
-    log = FreezingLog()
-    client = log.open()
+def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(log: FreezingLog, client: Client, load: Load) -> None:
     bad, counter = client.create(load(BAD.format("self.rows = []")).Bad), client.create(Counter, 4)
     client.call(bad, "spoil")
     first, second = log.machines
@@ -220,9 +215,9 @@ def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(load: Load) ->
     assert second.objects.instance("here", counter).getvalue() == 4
 
 
-def test_a_snapshot_omits_a_blamed_group_only_if_it_would_have_to_run_its_code() -> None:
-    log = FreezingLog()
-    client = log.open()
+def test_a_snapshot_omits_a_blamed_group_only_if_it_would_have_to_run_its_code(
+    log: FreezingLog, client: Client
+) -> None:
     blamed, _, deleted = (client.create(Counter) for _ in range(3))
     client.ask(Delete(deleted))
     log.freeze(blamed)
@@ -250,9 +245,9 @@ def test_a_group_that_cannot_be_unpickled_for_a_while_is_saved_whole(load: Load,
     assert client.call(shy, "add") == 2
 
 
-def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(load: Load) -> None:
-    log = FreezingLog()
-    client, other = log.open(), log.open()
+def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(
+    log: FreezingLog, client: Client, other: Client, load: Load
+) -> None:
     table = client.create(Map)
     temporary = StateMachine("here")
     temporary.restore(log.machines[0].snapshot())

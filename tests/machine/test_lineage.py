@@ -67,7 +67,5 @@ def test_a_process_can_ask_whether_its_earlier_session_held_anything(log: Log) -
     holder.call(holder.create(Lock), "acquire")
     for _ in ("while the sessions last", "after they have expired"):
         for client in (holder, idle):
-            reply = log.machines[0].read(Entry(1, -1, (), encode_message(HasGrants(client.session))))
-            assert reply is not None
-            assert result(reply) is (client is holder)
+            assert result(log.look(HasGrants(client.session))) is (client is holder)
             log.decide(Entry(0, 0, (), encode_message(ExpireSession(client.session, NO_SLOT_AFTER))))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import itertools
+import os
+import re
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +26,13 @@ from concoord_ray.protocol.commands import (
     Entry,
     FaultKind,
     FaultRecord,
+    ListMissingCode,
     Resume,
     decode_batch,
     encode_message,
 )
 from concoord_ray.protocol.messages import Reply
-from tests.machine.log import Client, Handle, calling, creation, error, refused, result, upgrading
+from tests.machine.log import Client, Handle, calling, creation, describe, error, refused, result, upgrading
 from tests.machine.restored import AlwaysRestoredLog, comparable
 
 #: One fault that suspends an object, and one that freezes its group.
@@ -37,6 +40,11 @@ BOTH_KINDS = pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], 
 
 
 class JudgedLog(AlwaysRestoredLog):
+    def decide(self, *entries: Entry) -> list[Reply]:
+        before, replies = self.machines[0].quarantined, super().decide(*entries)
+        assert self.machines[0].quarantined == (before if (told := self.applied.quarantined) is None else told)
+        return replies
+
     def blame(self, object_id: int, *entries: Entry, method: str = "it", **more: Any) -> list[Reply]:
         """Decide a slot with a fault record about its first entry, or on its timers if it has none."""
         fault = FaultRecord((object_id,), method, "crashed", len(self.batches), 0 if entries else -1, **more)
@@ -44,12 +52,11 @@ class JudgedLog(AlwaysRestoredLog):
         return self._carry(fault, entries)
 
     def replay_with_fault(
-        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None, *others: FaultRecord
+        self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None, *others: Any, **more: Any
     ) -> None:
         """Execute the log again, or its part after a snapshot, with a fault that keeps calls from this slot on."""
-        below = len(self.batches)
-        entry = 0 if saved is None else -1
-        fault = FaultRecord((object_id,), "it", "crashed", slot, entry, kind, answered_below=below, keeps_calls=True)
+        fault = FaultRecord((object_id,), "it", "crashed", slot, 0 if saved is None else -1, kind, keeps_calls=True)
+        fault = replace(fault, answered_below=len(self.batches), **more)
         self.machines = [StateMachine("here"), StateMachine("here")]
         for machine in self.machines:
             if saved is not None:
@@ -67,9 +74,12 @@ class JudgedLog(AlwaysRestoredLog):
         for machine in self.machines:
             machine.apply_batch(len(self.batches), batch, [fault])
         self.batches.append(encode_message(batch))
-        first, second = (machine.take_applied().replies for machine in self.machines)
-        assert comparable(first) == comparable(second)
-        return first
+        first, second = (machine.take_applied() for machine in self.machines)
+        assert comparable(first.replies) == comparable(second.replies)
+        assert (first.fault_records, first.is_late) == ((fault,), False)
+        assert first.quarantined == self.machines[0].quarantined
+        assert fault not in self.machines[0].state.quarantines.pending
+        return first.replies
 
 
 @pytest.fixture
@@ -120,6 +130,48 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
     assert log.quarantined() == {bad}
     client.ask(Delete(bad))
     assert log.quarantined() == set()
+
+
+@pytest.mark.parametrize(
+    ("more", "is_frozen", "text"),
+    [
+        ({}, False, "no longer waiting. Give it fixed code with concoord.upgrade('bad',"),
+        ({"answered_below": 9}, False, "in slots 3 to 8, their changes are undone"),
+        ({"kind": FaultKind.FINALIZER}, False, "concoord.resume('bad')"),
+        ({"kind": FaultKind.REPLY}, True, "All answered calls are kept. The usual causes"),
+        ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),
+        ({"keeps_calls": True}, True, "put back what is missing"),
+    ],
+)
+def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to_do(
+    log: JudgedLog, client: Client, more: dict[str, Any], is_frozen: bool, text: str
+) -> None:
+    lock = client.create(Lock)
+    log.blame(bad := client.create(Worker, Handle(lock), name="bad"), **more)
+    told = describe(client.ask(calling(bad, "add")))
+    assert (log.quarantined(), text in told) == ({lock, bad} if is_frozen else {bad}, True)
+    assert re.findall(r"share state with it \((\d+)\)", told) == ["1"] * is_frozen
+
+
+def test_a_command_that_brings_the_fault_is_only_refused(log: JudgedLog, client: Client) -> None:
+    bad = client.create(Worker)
+    faults: list[tuple[Any, dict[str, Any], str]] = [
+        (upgrading(bad, Fixed), {}, "it crashed. The call was undone"),
+        (upgrading(bad, Fixed), {"kind": FaultKind.REPLAY}, "stays quarantined"),
+        (Resume(bad), {}, "stays quarantined"),
+        (calling(bad, "add"), {"is_missing_code": True}, "ModuleNotFoundError"),
+    ]
+    for command, more, text in faults:
+        refusal, next_one = log.blame(bad, client.entry(command), client.entry(calling(bad, "add", 0)), **more)
+        assert (text in describe(refusal), result(next_one), log.quarantined()) == (True, 0, set())
+
+
+def test_a_fault_record_that_comes_too_late_suspends_the_present_state(log: JudgedLog, client: Client) -> None:
+    bad, machine = client.create(Worker, Handle(client.create(Lock))), log.machines[0]
+    late = FaultRecord((bad,), "it", "crashed", 1, 0, answered_below=2, keeps_calls=True)
+    machine.apply_batch(machine.next_slot, Batch(0, 0, (), fault_records=(late,)))
+    assert (machine.take_applied().is_late, len(machine.quarantined)) == (True, 1)
+    assert re.search(r"crashed on other replicas.*waiting\. Give", describe(log.look(calling(bad, "missing"))))
 
 
 @pytest.mark.parametrize("ending", ["resume", "upgrade", "delete"])
@@ -296,14 +348,55 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
-def test_a_call_that_another_fault_record_has_skipped_is_not_replayed(log: JudgedLog, client: Client) -> None:
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_call_that_another_fault_record_has_skipped_is_replayed_only_if_that_keeps_it(
+    log: JudgedLog, client: Client, keeps: bool
+) -> None:
     bad, slot = client.create(Worker), len(log.batches)
     for amount in (1, 2):
         client.call(bad, "add", amount)
-    skipping = FaultRecord((bad,), "add", "crashed", slot + 1, 0, answered_below=len(log.batches))
+    skipping = FaultRecord((bad,), "add", "crashed", slot + 1, 0, answered_below=slot + 2 + keeps, keeps_calls=keeps)
     log.replay_with_fault(bad, slot, FaultKind.OTHER, None, skipping)
     client.ask(Resume(bad))
-    assert client.call(bad, "add", 0) == 1
+    assert client.call(bad, "add", 0) == (3 if keeps else 1)
+
+
+def test_the_fixed_class_gets_the_calls_from_its_own_fault_on(log: JudgedLog, client: Client) -> None:
+    first, bad, slot = client.create(Worker), client.create(Worker), len(log.batches)
+    for each, amount in ((first, 1), (bad, 1), (bad, 2)):
+        client.call(each, "add", amount)
+    later = FaultRecord((bad,), "add", "crashed", slot + 2, 0, answered_below=slot + 3, keeps_calls=True)
+    log.replay_with_fault(first, slot, FaultKind.OTHER, None, later)
+    client.upgrade(bad, Fixed)
+    assert (client.call(bad, "add", 0), log.quarantined()) == (201, {first})
+
+
+@pytest.mark.parametrize(
+    ("step", "text", "is_forced"), [("5", "answers differently", True), ("x", "raises when it is replayed", False)]
+)
+def test_a_quarantine_lasts_while_its_own_kept_call_ends_otherwise_than_its_caller_was_told(
+    log: JudgedLog, client: Client, monkeypatch: pytest.MonkeyPatch, step: str, text: str, is_forced: bool
+) -> None:
+    class Fickle(Worker):
+        def step(self, variable: str) -> int:
+            return self.add(int(os.environ.get(variable, "1")))
+
+    class Later(Fickle): ...
+
+    bad, other, slot = client.create(Fickle), client.create(Fickle), len(log.batches)
+    for each, variable in ((bad, "NO_STEP"), (other, "OTHER_STEP"), (bad, "OWN_STEP")):
+        client.call(each, "step", variable)
+    log.pass_time(1)
+    log.replay_with_fault(bad, slot)
+    monkeypatch.setenv("OTHER_STEP", step)
+    monkeypatch.setenv("OWN_STEP", step)
+    for command in (Resume(bad), upgrading(bad, Later)):
+        with pytest.raises(CannotExecute, match=text) as caught:
+            client.ask(command)
+        assert (caught.value.fault.objects, caught.value.fault.method) == ((bad,), "replaying 2 answered calls")
+    monkeypatch.setenv("OWN_STEP", step if is_forced else "1")
+    client.upgrade(bad, Later, force=is_forced)
+    assert client.call(bad, "add", 0) == (6 if is_forced else 2)
 
 
 @pytest.mark.parametrize("method", ["pay", "misspelt"], ids=["in one group", "in their own groups"])
@@ -364,6 +457,20 @@ def test_the_fixed_class_gets_the_kept_calls_of_an_object_that_cannot_be_loaded(
     client.upgrade(bad, Fixed)
     assert client.call(bad, "add", 0) == 200
     client.park(bad, "acquire")  # The call that waited in the snapshot has the lock.
+
+
+def test_objects_that_cannot_be_loaded_are_resumed_one_by_one(log: JudgedLog, client: Client, tmp_path: Path) -> None:
+    both = first, second = tuple(client.create(delicate(tmp_path / name)) for name in "ab")
+    saved, slot = log.machines[0].snapshot(), len(log.batches)
+    log.decide(*(client.entry(calling(each, "add", 2)) for each in both))
+    for name in "ab":
+        (tmp_path / name).touch()
+    log.replay_with_fault(first, slot, FaultKind.UNPICKLING, saved, objects=both, is_missing_code=True)
+    log.blame(client.create(Worker))
+    assert result(log.look(ListMissingCode())) == [[first, second]]
+    (tmp_path / "a").unlink()
+    client.ask(Resume(first))
+    assert (client.call(first, "add", 0), result(log.look(ListMissingCode()))) == (2, [[second]])
 
 
 @pytest.mark.parametrize("at_fault", ["constructor", "upgrade"])
@@ -502,6 +609,8 @@ def test_a_value_that_cannot_be_pickled_is_found_anywhere(
 def test_an_object_does_not_go_on_with_none_because_another_is_upgraded(log: JudgedLog, client: Client) -> None:
     lock = client.create(Lock)
     good, bad = client.create(Worker, Handle(lock)), client.create(Reader, Handle(lock))
+    log.blame(bad, kind=FaultKind.HOOK)
+    assert (client.upgrade(good, Reader), log.quarantined()) == (2, set()), "this fault has spoilt no value"
     spoil(log, client, bad, "in_attribute")
     client.upgrade(good, Fixed)
     assert (log.quarantined(), refused(client.ask(calling(bad, "add")))) == ({bad}, "Quarantined")

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import sys
-from functools import partial
+import warnings
+from functools import lru_cache, partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Map, Queue
-from concoord_ray.protocol.commands import (
-    RULES_0_2,
-    RULES_VERSION,
-    Batch,
-    FaultRecord,
-)
+from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Batch, FaultRecord
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.threadingobject import DQueue
-from tests.machine.log import Log, calling
+from tests.machine.log import Log, calling, describe, result
 
 
 class Oracle:
@@ -108,3 +105,39 @@ def test_digests_are_kept_only_of_a_users_code_and_not_of_an_earlier_releases_lo
     machine.state.rules_version = rules_version
     machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
     assert bool(machine.state.unchecked) is is_digested
+
+
+def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> None:
+    client = Log().open()
+    oracle, machine = client.create(Oracle), client.log.machines[0]
+    slots = range(machine.next_slot, machine.next_slot + 3)
+    for slot in slots:
+        machine.apply_batch(slot, Batch(0, 0, (client.entry(calling(oracle, "ask")),)))
+    applied = machine.take_applied()
+    machine.check_replies(applied.replied[1])
+    assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
+
+
+@pytest.mark.parametrize("rules_version", [RULES_0_2, RULES_VERSION])
+def test_a_read_that_fills_a_cache_goes_through_the_log(monkeypatch: pytest.MonkeyPatch, rules_version: int) -> None:
+    class Lazy:
+        @readonly
+        @lru_cache  # noqa: B019
+        def make(self, is_storable: bool) -> Any:
+            return [self] if is_storable else (each for each in ())
+
+        @readonly
+        def use(self, is_storable: bool = True) -> bool:
+            return bool(self.make(is_storable))
+
+    monkeypatch.setattr("tests.machine.log.RULES_VERSION", rules_version)
+    client, is_new = Log().open(), rules_version == RULES_VERSION
+    lazy = client.create(Lazy)
+    assert ("fills a cache" in describe(client.read(lazy, "use"))) is is_new
+    with warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
+        for is_storable in (True, False):
+            assert result(client.ask(replace(calling(lazy, "use", is_storable), was_read=True)))
+    assert (len(warned), client.log.applied.replied) == (2 * is_new, [])
+    client.log.machines[0].restore(client.log.machines[0].snapshot())
+    assert result(client.read(lazy, "use"))

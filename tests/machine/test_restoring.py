@@ -6,9 +6,9 @@ import builtins
 import re
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -24,15 +24,8 @@ _SWITCH = "concoord_test_is_out_of_order"
 
 
 @pytest.fixture
-def out_of_order() -> Iterator[None]:
-    """Undo ``break_down``, which makes some users' code fail on this machine."""
-    yield
-    if hasattr(builtins, _SWITCH):
-        delattr(builtins, _SWITCH)
-
-
-def break_down() -> None:
-    setattr(builtins, _SWITCH, True)
+def log() -> RestoredLog:
+    return RestoredLog()
 
 
 class Holder:
@@ -114,13 +107,13 @@ class Sound(OrderedDict[str, int]):
         super().__init__()
 
 
-def held(log: RestoredLog, name: str = "held") -> tuple[Client, int]:
-    """Return a client and its ``Holder``, created between two other objects."""
-    client = log.open()
+@pytest.fixture
+def holder(client: Client) -> int:
+    """A ``Holder`` that is created between two other objects."""
     client.create(Register, name="before")
-    holder = client.create(Holder, name=name)
+    holder = client.create(Holder, name="held")
     client.create(Register, name="after")
-    return client, holder
+    return holder
 
 
 @pytest.mark.parametrize(
@@ -134,10 +127,10 @@ def held(log: RestoredLog, name: str = "held") -> tuple[Client, int]:
         (Table, (), "__init__"),
     ],
 )
-def test_snapshots_of_containers_that_cannot_be_restored_fail(kind: type, args: tuple[Any, ...], code: str) -> None:
+def test_snapshots_of_containers_that_cannot_be_restored_fail(
+    log: RestoredLog, client: Client, holder: int, kind: type, args: tuple[Any, ...], code: str
+) -> None:
     """Otherwise the log would be truncated for a useless snapshot."""
-    log = RestoredLog()
-    client, holder = held(log)
     client.call(holder, "make", kind, *args)
     with pytest.raises(SnapshotFailed, match=rf"Holder, object {holder} called 'held'.*{code}") as failed:
         log.machines[0].snapshot()
@@ -147,9 +140,9 @@ def test_snapshots_of_containers_that_cannot_be_restored_fail(kind: type, args: 
     assert client.call(holder, "count") == 1
 
 
-def test_container_subclasses_that_can_be_restored_are_in_snapshots() -> None:
-    log = RestoredLog()
-    client, holder = held(log)
+def test_container_subclasses_that_can_be_restored_are_in_snapshots(
+    log: RestoredLog, client: Client, holder: int
+) -> None:
     client.call(holder, "make", Sound)
     log.restore()
     assert client.call(holder, "count") == 1
@@ -164,7 +157,7 @@ class Bag(set):
 
 
 def test_snapshots_of_installed_containers_that_cannot_be_restored_fail(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    log: RestoredLog, client: Client, holder: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = tmp_path / "site-packages"
     place.mkdir()
@@ -172,8 +165,6 @@ def test_snapshots_of_installed_containers_that_cannot_be_restored_fail(
     monkeypatch.syspath_prepend(place)
     import concoord_test_bags  # type: ignore[import-not-found]
 
-    log = RestoredLog()
-    client, holder = held(log)
     client.call(holder, "make", concoord_test_bags.Bag, 3)
     with pytest.raises(SnapshotFailed, match="called 'held'"):
         log.machines[0].snapshot()
@@ -239,38 +230,34 @@ PARTS = pytest.mark.parametrize(
 
 
 @PARTS
-@pytest.mark.usefixtures("out_of_order")
-def test_an_object_that_cannot_be_loaded_fails_alone_and_keeps_its_bytes(part: Any, code: str) -> None:
-    log = RestoredLog()
-    client, holder = held(log)
+def test_an_object_that_cannot_be_loaded_fails_alone_and_keeps_its_bytes(
+    log: RestoredLog, client: Client, holder: int, part: Any, code: str
+) -> None:
     client.call(holder, "hold", [part])
     data = log.machines[0].snapshot()
     machine = StateMachine("here")
-    break_down()
-    for _ in range(2):
-        machine.restore(data)
-        assert list(machine.state.unreadable) == [holder]
-        assert re.search(rf"{code} of .*\)", machine.state.unreadable[holder])
-        assert [info.name for info, _ in machine.objects.instances()] == ["before", "after"]
-        data = machine.snapshot()
-    delattr(builtins, _SWITCH)
+    with patch.object(builtins, _SWITCH, True, create=True):
+        for _ in range(2):
+            machine.restore(data)
+            assert list(machine.state.unreadable) == [holder]
+            assert re.search(rf"{code} of .*\)", machine.state.unreadable[holder])
+            assert [info.name for info, _ in machine.objects.instances()] == ["before", "after"]
+            data = machine.snapshot()
     machine.restore(data)
     assert machine.state.unreadable == {}
     assert len(machine.objects.instance("here", holder).held) == 1
 
 
 @PARTS
-@pytest.mark.usefixtures("out_of_order")
-def test_a_failed_snapshot_names_the_object_and_the_log_goes_on(part: Any, code: str) -> None:
+def test_a_failed_snapshot_names_the_object_and_the_log_goes_on(
+    log: RestoredLog, client: Client, holder: int, part: Any, code: str
+) -> None:
     """The search for the object must survive types that raise whenever they are inspected."""
-    log = RestoredLog()
-    client, holder = held(log)
     client.call(holder, "hold", [part])
-    break_down()
-    with pytest.raises(SnapshotFailed, match=rf"failed because of.*{code} of") as failed:
-        log.machines[0].snapshot()
-    assert failed.value.object_id == holder
-    delattr(builtins, _SWITCH)
+    with patch.object(builtins, _SWITCH, True, create=True):
+        with pytest.raises(SnapshotFailed, match=rf"failed because of.*{code} of") as failed:
+            log.machines[0].snapshot()
+        assert failed.value.object_id == holder
     client.call(holder, "hold", None)
     log.restore()
     assert client.ask(calling(holder, "hold", 1)).outcome is not None

@@ -11,6 +11,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Map, RateLimiter, Set
+from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, Entry
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import now
@@ -200,6 +201,26 @@ def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> No
     for clock in zip(*seen, strict=True):
         assert list(clock) == sorted(set(clock))
     assert seen[-1][0] == pytest.approx(BEGAN_NS / 1e9 + 2, abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("passed_ns", "wall_passed_ns", "after"),
+    [
+        (1, 1, (1, 1, 4, {1: 1, 2: 3})),
+        (9, 5, (9, 5, 0, {1: 1, 2: 3})),
+        (6, 9, (6, 9, 0, {2: 2})),
+        (-9, 9, (0, 9, 5, {1: 1, 2: 3})),
+        (9, -SKEW_NS, (9, 0, 5, {1: 1, 2: 3})),
+        (9, -SKEW_NS - 1, (9, -SKEW_NS - 1, 5, {1: 1, 2: 3})),
+    ],
+)
+def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_those_of_groups(
+    passed_ns: int, wall_passed_ns: int, after: Any
+) -> None:
+    state = StateMachine("here").state
+    state.rules_version, state.lead_ns, state.group_leads_ns = RULES_VERSION, 5, {1: 1, 2: 3}
+    state.set_clocks(Batch(passed_ns, wall_passed_ns, ()))
+    assert (state.time_ns, state.wall_ns, state.lead_ns, state.group_leads_ns) == after
 
 
 def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:

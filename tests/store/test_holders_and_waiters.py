@@ -10,9 +10,25 @@ import pytest
 
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.objects import Condition, Lock, Queue, RWLock, Semaphore, WorkQueue
-from concoord_ray.protocol.commands import Command, DescribeObject, EndSession, Entry, ListUses, encode_message
-from concoord_ray.protocol.reports import SessionUses, Uses, decode_report, decode_session_uses, decode_uses
+from concoord_ray.protocol.commands import (
+    Command,
+    DescribeObject,
+    EndSession,
+    Entry,
+    ListUses,
+    ListWaits,
+    encode_message,
+)
+from concoord_ray.protocol.reports import (
+    SessionUses,
+    Uses,
+    decode_report,
+    decode_session_uses,
+    decode_uses,
+    decode_wait_graph,
+)
 from concoord_ray.runtime.methods import when
+from concoord_ray.store import holders_and_waiters
 from tests.machine.log import Client, Handle, Log, calling, refused, result
 
 
@@ -224,9 +240,16 @@ def test_ending_a_session_reports_and_releases_what_it_holds(log: Log) -> None:
 
 @pytest.mark.parametrize("command", [EndSession(77, 10), ListUses(10, 77)])
 def test_unknown_sessions_are_refused(log: Log, command: EndSession | ListUses, client: Client) -> None:
-    if isinstance(command, EndSession):
-        assert refused(client.ask(command)) == "ConfigurationError"
-    else:
-        reply = log.machines[0].read(Entry(9, -1, (), encode_message(command)))
-        assert reply is not None
-        assert refused(reply) == "ConfigurationError"
+    assert refused((client.ask if isinstance(command, EndSession) else log.look)(command)) == "ConfigurationError"
+
+
+@pytest.mark.parametrize(("most", "n_listed"), [("_MOST_OBJECTS", 0), ("MOST_ROWS", 0), ("", 2)])
+def test_the_wait_graph_says_if_it_is_cut(log: Log, client: Client, other: Client, most: str, n_listed: int) -> None:
+    left, right = client.create(Lock), client.create(Lock)
+    for each, own in ((client, left), (other, right)):
+        each.call(own, "acquire")
+    for each, wanted in ((client, right), (other, left), (log.open(), left)):
+        each.park(wanted, "acquire")
+    with patch.dict(vars(holders_and_waiters), {"_MOST_OBJECTS": 2, "MOST_ROWS": 4} | {most: 1}):
+        graph = decode_wait_graph(ask(log, ListWaits()))
+    assert ([len(each.needs) for each in graph.contended], graph.is_complete) == ([1] * n_listed, not most)

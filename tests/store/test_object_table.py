@@ -18,18 +18,16 @@ from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import (
     About,
     Call,
-    Command,
     Construct,
     Create,
     Delete,
-    Entry,
     Help,
     ListObjects,
     Lookup,
     MethodFlag,
     ObjectInfo,
+    decode_plain,
     decode_refusal,
-    encode_message,
 )
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime import limits
@@ -39,20 +37,15 @@ from tests.machine.log import Client, Handle, Log, calling, creation, error, no_
 from tests.machine.restored import RestoredLog
 from tests.machine.samples import Blocker, Huge, Register
 
-
-def read(log: Log, command: Command) -> Any:
-    return log.machines[0].read(Entry(1, -1, (), encode_message(command)))
-
-
 # Names and ids.
 
 
 def test_an_object_is_found_by_its_name_until_it_is_deleted(log: Log, client: Client) -> None:
     counter = client.create(Counter, 5, name="hits")
-    found = result(read(log, Lookup("hits")))
+    found = result(log.look(Lookup("hits")))
     assert found == ObjectInfo(counter, "hits", "Counter", method_flags(Counter), about=found.about)
     client.send(Delete(counter))
-    assert refused(read(log, Lookup("hits"))) == "NoSuchObject"
+    assert refused(log.look(Lookup("hits"))) == "NoSuchObject"
     assert client.create(Counter, name="hits") > counter
 
 
@@ -82,15 +75,6 @@ def test_get_if_exists_finds_other_versions_of_a_class_but_no_other_class(client
     assert result(ask(f"{module}.Lock")).class_name == "Lock"
 
 
-def test_named_objects_are_listed_in_the_order_of_their_creation(log: Log, client: Client) -> None:
-    first = client.create(Counter, name="b")
-    client.create(Counter, name="a")
-    client.create(Counter)
-    client.send(Delete(first))
-    client.create(Counter, name="b")
-    assert [name for _, name in list_all(lambda page: result(read(log, page)), ListObjects())] == ["a", "b"]
-
-
 def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.store.object_table._PAGE_IDS", 3)
     log = Log()
@@ -98,13 +82,23 @@ def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeyp
     ids = {str(number): client.create(Counter, name=str(number)) for number in range(20)}
 
     def read_page(command: Any) -> Any:
-        page = result(read(log, command))
+        page = result(log.look(command))
         for name in [str(number) for number in range(20) if number % 4]:
             client.ask(Delete(ids[name]))
             ids[name] = client.create(Counter, name=name)
         return page
 
     assert [int(name) for _, name in list_all(read_page, ListObjects())] == [0, 1, 2, 4, 8, 12, 16]
+
+
+def test_a_page_ends_with_the_name_that_fills_it(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.store.object_table._PAGE_CHARACTERS", 2)
+    for name in ("d", None, "b", "c", "a"):
+        client.create(Counter, name=name)
+    commands = ListObjects(), ListObjects(True, 1, 4), ListObjects(after=4), ListObjects(after=5)
+    pages = (decode_plain(result(log.look(each))) for each in commands)
+    expected = [([1, 3, 4], 4, 6), ([2, 3], 0, 4), ([5], 0, 6), ([], 0, 6)]
+    assert [([each for each, _ in found], after, below) for found, after, below in pages] == expected
 
 
 def test_object_ids_are_never_reused(client: Client) -> None:
@@ -117,29 +111,21 @@ def test_object_ids_are_never_reused(client: Client) -> None:
     assert len(seen) == 3
 
 
-def test_a_constructor_that_raises_leaves_no_object(log: Log, client: Client) -> None:
-    raised = error(client.ask(creation(Register, "fail", name="r")))
-    assert type(raised) is ValueError
-    assert refused(read(log, Lookup("r"))) == "NoSuchObject"
-    client.create(Register, name="r")
-
-
-def test_a_constructor_cannot_wait(log: Log, client: Client) -> None:
-    reply = client.ask(creation(Blocker, wait=True, name="b"))
-    assert type(error(reply)) is RuntimeError
-    assert refused(read(log, Lookup("b"))) == "NoSuchObject"
+def test_a_constructor_that_raises_or_waits_or_cannot_be_decoded_leaves_no_object(log: Log, client: Client) -> None:
+    undecodable = Create("r", False, b"id", "X", b"no pickle", {}, b"", "main")
+    commands = creation(Register, "fail", name="r"), creation(Blocker, wait=True, name="r"), undecodable
+    assert [type(error(client.ask(each))) for each in commands][:2] == [ValueError, RuntimeError]
+    assert refused(log.look(Lookup("r"))) == "NoSuchObject"
     assert log.machines[0].state.sessions[client.session].parked == {}
-
-
-def test_undecodable_classes_raise_an_error(client: Client) -> None:
-    assert error(client.ask(Create("x", False, b"id", "X", b"no pickle", {}, b"", "main"))).args
-    client.create(Counter, name="x")
+    client.create(Register, name="r")
 
 
 def test_a_class_is_dropped_with_its_last_object(log: Log, client: Client) -> None:
     one, other = client.create(Counter), client.create(Counter)
     table = log.machines[0].objects
+    client.ask(construct_again(other, 3))
     client.send(Delete(one))
+    assert refused(client.ask(construct_again(one))) == "NoSuchObject"
     assert len(table.library.codes) == 1
     client.send(Delete(other))
     assert table.library.codes == {}
@@ -260,25 +246,17 @@ def test_failing_methods_do_not_stop_the_log(method: str, name: str, client: Cli
     assert client.call(register, "append", "after") == 1
 
 
-@pytest.mark.parametrize("text", ["plain", "\ud800", "a file called \udcff"])
-def test_any_text_can_be_returned(text: str, client: Client) -> None:
-    register = client.create(Register)
-    assert client.call(register, "echo", text) == text
-
-
-@pytest.mark.parametrize("number", [0, 2**63 - 1, 2**63, 2**64, -(2**63), -(2**63) - 1, 10**40, float("-inf"), True])
-def test_any_number_can_be_returned(number: float, client: Client) -> None:
-    register = client.create(Register)
-    returned = client.call(register, "echo", number)
-    assert returned == number
-    assert type(returned) is type(number)
+@pytest.mark.parametrize(
+    "given", [0, 2**63 - 1, 2**63, 2**64, -(2**63), -(2**63) - 1, 10**40, -math.inf, True, "a", "\ud800", "a\udcff"]
+)
+def test_any_number_or_text_can_be_returned(given: Any, client: Client) -> None:
+    assert repr(client.call(client.create(Register), "echo", given)) == repr(given)
 
 
 def test_a_replica_without_free_memory_stops_instead_of_answering(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other replicas may have had enough memory."""
     monkeypatch.setattr(limits, "has_memory", lambda: False)
-    log = Log()
-    client = log.open()
+    client = Log().open()
     register = client.create(Register)
     with pytest.raises(MemoryError):
         client.send(calling(register, "run_out_of_memory"))
@@ -305,9 +283,7 @@ def test_encoding_a_reply_without_free_memory_raises_a_memory_error(
         ("raise_after_parking", ValueError),
     ],
 )
-def test_blocking_methods_with_mistakes_raise_an_error_and_do_not_wait(method: str, kind: type[Exception]) -> None:
-    log = Log()
-    client = log.open()
+def test_blocking_methods_with_mistakes_raise_and_do_not_wait(method: str, kind: type, client: Client) -> None:
     blocker = client.create(Blocker)
     assert type(error(client.ask(calling(blocker, method)))) is kind
     assert client.send(calling(blocker, "put_permit"))[0].seq == client.seq
@@ -344,7 +320,7 @@ def test_only_readonly_methods_can_be_read(log: Log, client: Client) -> None:
     counter = client.create(Counter)
     assert refused(client.read(counter, "increment")) == "ProtocolViolation"
     assert result(client.read(counter, "getvalue")) == 0
-    assert refused(read(log, Delete(counter))) == "ProtocolViolation"
+    assert refused(log.look(Delete(counter))) == "ProtocolViolation"
 
 
 def test_reads_of_missing_objects_or_methods_fail(client: Client) -> None:
@@ -378,18 +354,14 @@ def test_objects_of_a_class_share_its_help_texts_and_method_flags() -> None:
         assert all(other.about is first.about and other.methods is first.methods for other in others)
 
 
-def test_method_flags_tell_readonly_plain_and_parking_methods() -> None:
+def test_method_flags_tell_the_kinds_of_methods_also_without_decorators() -> None:
     assert method_flags(Register)["get"] == MethodFlag.READONLY
     assert method_flags(Register)["append"] == MethodFlag.PLAIN
     assert method_flags(Blocker)["take_permit"] == MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
     assert method_flags(Blocker)["pretend"] == MethodFlag.PARKS
+    assert method_flags(Blocker)["acquire"] == MethodFlag.TAKES_COMMAND | MethodFlag.PARKS | MethodFlag.TAKES
+    assert method_flags(Blocker)["release"] == MethodFlag.GIVES_BACK
     assert not any(name.startswith("_") for name in method_flags(Register))
-
-
-def test_acquire_and_release_are_flagged_without_decorators() -> None:
-    flags = method_flags(Blocker)
-    assert flags["acquire"] == MethodFlag.TAKES_COMMAND | MethodFlag.PARKS | MethodFlag.TAKES
-    assert flags["release"] == MethodFlag.GIVES_BACK
 
 
 # ``Construct`` runs the constructor of an object again: a new object gets the same id and name.
@@ -412,9 +384,7 @@ def construct_again(object_id: int, *args: Any, **kwargs: Any) -> Construct:
     return Construct(object_id, "main", encode_arguments(args, kwargs))
 
 
-def test_a_reconstructed_object_keeps_only_its_id_and_name() -> None:
-    log = RestoredLog()
-    client = log.open()
+def test_a_reconstructed_object_keeps_only_its_id_and_name(client: Client) -> None:
     counter = client.create(Counter, 5, name="hits")
     assert result(client.ask(construct_again(counter, 7))) is None
     assert client.call(counter, "increment") == 8
@@ -444,12 +414,6 @@ def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other:
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == [True]
 
 
-def test_a_missing_object_cannot_be_reconstructed(client: Client) -> None:
-    counter = client.create(Counter)
-    client.send(Delete(counter))
-    assert refused(client.ask(construct_again(counter))) == "NoSuchObject"
-
-
 def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments(client: Client, other: Client) -> None:
     first, second = client.create(Counter), client.create(Counter)
     gate = client.create(Gate, Handle(first))
@@ -457,13 +421,6 @@ def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments(client: Cl
     seq = other.park(gate, "enter")
     replies = client.send(calling(second, "increment"))
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == ["in"]
-
-
-def test_the_class_of_a_reconstructed_object_is_dropped_with_it(log: Log, client: Client) -> None:
-    counter = client.create(Counter)
-    client.ask(construct_again(counter, 3))
-    client.send(Delete(counter))
-    assert log.machines[0].objects.library.codes == {}
 
 
 class Shelf:
@@ -490,7 +447,7 @@ def test_a_replicated_object_in_a_result_becomes_a_handle(log: Log, client: Clie
 
     assert returned(client.ask(calling(shelf, "keep", 5, Handle(counter)))) == shelf
     assert returned(client.ask(calling(shelf, "all"))) == [5, counter]
-    assert returned(read(log, calling(shelf, "first", Handle(queue)))) == queue
+    assert returned(log.look(calling(shelf, "first", Handle(queue)))) == queue
     seq = client.park(queue, "get")
     replies = client.send(calling(queue, "put", Handle(counter)))
     assert [returned(each) for each in replies if each.seq == seq] == [counter]

@@ -46,6 +46,8 @@ def test_locks_of_an_ended_session_go_to_the_first_waiter(cleanly: bool, log: Lo
     assert woken(replies)[0] == (first.session, waiting)
     assert (second.session, second.seq) not in woken(replies)
     assert log.applied.ended == [dead.session]
+    assert not cleanly or result(dead.only(replies)) is None
+    assert (expire(log, dead.session), log.applied.ended) == ([], []), "a session ends once"
 
 
 def test_an_expired_session_is_not_granted_a_lock_that_it_waits_for(log: Log) -> None:
@@ -96,8 +98,9 @@ class Tally:
 
 
 @pytest.mark.parametrize(("method", "told"), [("count_and_wait", "remains in effect"), ("wait_and_count", "not ex")])
-def test_waiting_callers_of_an_expired_session_learn_whether_their_methods_had_begun(method: str, told: str) -> None:
-    log = Log()
+def test_waiting_callers_of_an_expired_session_learn_whether_their_methods_had_begun(
+    log: Log, method: str, told: str
+) -> None:
     dead = log.open()
     tally = dead.create(Tally)
     parked = dead.park(tally, method)
@@ -126,15 +129,8 @@ def test_an_expiry_is_void_if_the_session_was_active_since(log: Log, client: Cli
     assert client.call(counter, "increment") == 2
 
 
-def test_a_session_expires_once(log: Log, client: Client) -> None:
-    expire(log, client.session)
-    assert expire(log, client.session) == []
-    assert log.applied.ended == []
-
-
 @pytest.mark.parametrize(("taken", "given_back"), [(1, 0), (2, 1), (3, 3), (2, 2)])
-def test_an_expired_session_gives_back_only_the_permits_it_still_holds(taken: int, given_back: int) -> None:
-    log = Log()
+def test_an_expired_session_gives_back_only_the_permits_it_still_holds(log: Log, taken: int, given_back: int) -> None:
     dead, other = log.open(), log.open()
     semaphore = dead.create(Semaphore, 3)
     for _ in range(taken):
@@ -155,31 +151,19 @@ def test_an_expired_session_does_not_free_a_lock_that_it_had_released(log: Log) 
     assert result(other.read(lock, "locked")) is True
 
 
-def test_close_session_is_answered(client: Client) -> None:
-    (reply,) = client.send(CloseSession())
-    assert result(reply) is None
-
-
 # Deletion.
 
 
-def test_calls_that_wait_in_a_deleted_object_fail(client: Client, other: Client) -> None:
+def test_calls_that_wait_in_a_deleted_object_fail_and_do_not_time_out(client: Client, other: Client) -> None:
     lock = client.create(Lock)
     client.call(lock, "acquire")
-    parked = other.park(lock, "acquire")
+    parked = other.park(lock, "acquire", timeout=1.0)
     told, reply = client.send(Delete(lock))
+    assert client.log.pass_time(5.0) == []
     assert (told.session, told.seq, refused(told)) == (other.session, parked, "NoSuchObject")
     assert result(reply) is None
     assert refused(client.ask(calling(lock, "release"))) == "NoSuchObject"
     assert refused(client.ask(Delete(lock))) == "NoSuchObject"
-
-
-def test_a_wait_for_a_deleted_object_does_not_time_out_later(log: Log, client: Client, other: Client) -> None:
-    lock = client.create(Lock)
-    client.call(lock, "acquire")
-    other.park(lock, "acquire", timeout=1.0)
-    client.send(Delete(lock))
-    assert log.pass_time(5.0) == []
 
 
 def test_a_lock_that_was_taken_through_a_deleted_object_is_still_released(log: Log) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import threading
+from fractions import Fraction
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from concoord_ray.objects import AtomicReference, Map
-from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
+from concoord_ray.pickling.opaque_values import make_opaque
+from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Cancel, CloseSession, Construct, Delete
 from concoord_ray.store.user_code import Parts
 from tests.machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
 from tests.machine.restored import AlwaysRestoredLog
@@ -244,6 +246,25 @@ def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> 
     """With another digest it would count as changed, and an upgrade would copy it over the new code's value."""
     parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
     assert [parts.digest(name).hex() for name in parts.variables] == ["9603888c6066076c72dd11acfb946bdc"]
+
+
+@pytest.mark.parametrize(("rules_version", "changed"), [(RULES_0_2, ["SEEN"]), (RULES_VERSION, ["SEEN", "IDS"])])
+def test_in_code_that_release_0_2_0_has_received_each_iterator_counts_as_changed(
+    client: Client, rules_version: int, changed: list[str]
+) -> None:
+    made = client.create(type("Ids", (), {"IDS": iter([1, 2]), "SEEN": [], "SIZES": [1]}))
+    code: Any = client.log.machines[0].objects[made].code
+    code.cls.SEEN.append(1)
+    found = Parts([code.cls]).changed(replace(code.stored, initial_whole=None), rules_version)
+    assert [name.rpartition(".")[2] for name in found] == changed
+
+
+def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(client: Client, load: Load) -> None:
+    table = client.create(Map, {"key": make_opaque([load(FIRST).Key(1)]), "other": make_opaque([Fraction(1)])})
+    client.upgrade(table, Map, None, load(SECOND).Key)
+    client.upgrade(table, Map, lambda it: it["other"].append(2), force=True)
+    assert client.call(table, "alter_and_get", "key", lambda keys: keys[0].step()) == 100
+    assert client.call(table, "get", "other") == [1, 2]
 
 
 def test_keys_cannot_lose_fields(client: Client, load: Load) -> None:
