@@ -22,7 +22,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import when
-from tests.machine.log import SECOND_NS, Client, Log, calling, creation, error, refused, result
+from tests.machine.log import SECOND_NS, Log, calling, creation, error, refused, result
 from tests.machine.samples import Register
 from tests.support.tuning import TunedConfig
 
@@ -50,23 +50,23 @@ def assert_cannot_wait(reply: Reply) -> None:
 
 
 def test_waiting_calls_are_limited_but_releases_are_not() -> None:
-    log = log_with(max_parked_calls=3)
-    client = log.open()
+    client = log_with(max_parked_calls=3).open()
     lock = client.create(Lock)
     client.call(lock, "acquire")
     waiting = [client.park(lock, "acquire", owner=str(n)) for n in range(3)]
-    assert_cannot_wait(client.ask(calling(lock, "acquire", owner="one too many")))
+    too_many = client.entry(calling(lock, "acquire", owner="one too many"))
+    assert_cannot_wait(*client.log.decide(too_many))
     free = client.create(Lock)
     assert client.call(free, "acquire") is True  # Calls that need not wait are accepted.
     woken = [reply.seq for reply in client.send(calling(lock, "release"))]
     assert waiting[0] in woken
+    assert_cannot_wait(*client.log.decide(too_many))  # It is resent, and keeps its answer although there is room.
     client.park(lock, "acquire", owner="again")
 
 
 def test_a_refused_condition_wait_keeps_the_lock() -> None:
     """``Condition.wait`` releases its lock before it waits."""
-    log = log_with(max_parked_calls=1)
-    client = log.open()
+    client = log_with(max_parked_calls=1).open()
     condition = client.create(Condition)
     client.call(condition, "acquire", owner="a")
     client.park(condition, "wait", owner="a")
@@ -98,8 +98,7 @@ class Shelf:
 
 def test_a_refused_guarded_call_leaves_no_empty_wait_queue() -> None:
     """Such a queue made later calls wait, and stopped every replica when one of them was woken."""
-    log = log_with(max_parked_calls=1)
-    client = log.open()
+    client = log_with(max_parked_calls=1).open()
     full, shelf = client.create(Shelf), client.create(Shelf)
     parked = client.park(full, "take")
     assert_cannot_wait(client.ask(calling(shelf, "take")))
@@ -109,25 +108,6 @@ def test_a_refused_guarded_call_leaves_no_empty_wait_queue() -> None:
     waiting = client.park(shelf, "take_all")
     woken = client.send(calling(shelf, "put", "b", "c"))
     assert [result(reply) for reply in woken if reply.seq == waiting] == [["b", "c"]]
-
-
-def test_a_refused_call_is_refused_again_when_it_is_resent() -> None:
-    log = log_with(max_parked_calls=1)
-    client = log.open()
-    lock = client.create(Lock)
-    client.call(lock, "acquire")
-    parked = client.park(lock, "acquire")
-    command = calling(lock, "acquire", owner="other")
-    assert_cannot_wait(client.ask(command))
-    seq = client.seq
-    client.send(Cancel(parked))
-    assert_cannot_wait(resend(client, seq, command))
-
-
-def resend(client: Client, seq: int, command: Any) -> Reply:
-    """Send a command once more, and return the reply to it."""
-    (reply,) = [reply for reply in client.log.decide(client.again(seq, command)) if reply.seq == seq]
-    return reply
 
 
 # Kept results.
@@ -151,8 +131,7 @@ def test_unacknowledged_results_of_a_session_are_limited() -> None:
 
 
 def test_a_session_at_its_limit_can_still_release_locks() -> None:
-    log = log_with(max_unacknowledged_bytes=10_000)
-    client = log.open()
+    client = log_with(max_unacknowledged_bytes=10_000).open()
     lock, register = client.create(Lock), client.create(Register)
     client.call(lock, "acquire")
     client.ask(calling(register, "echo", "y" * 12_000))
@@ -280,8 +259,7 @@ def test_the_number_of_sessions_is_limited() -> None:
 
 
 def test_the_number_of_objects_is_limited() -> None:
-    log = log_with(max_objects=2)
-    client = log.open()
+    client = log_with(max_objects=2).open()
     client.create(Counter, name="first")
     second = client.create(Counter)
     assert refused(client.ask(creation(Counter))) == "Overloaded"

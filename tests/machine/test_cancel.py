@@ -24,14 +24,15 @@ class Gate:
         raise AssertionError("it is shut")
 
 
-def test_a_parked_call_that_is_cancelled_leaves_the_queue(log: Log) -> None:
+@pytest.mark.parametrize("why", ["CallCancelled", "CallTimeout"])
+def test_a_parked_call_that_is_cancelled_or_times_out_leaves_the_queue(log: Log, why: str) -> None:
     holder, cancelled, next_one = log.open(), log.open(), log.open()
     lock = holder.create(Lock)
     holder.call(lock, "acquire")
     parked = cancelled.park(lock, "acquire")
     next_one.park(lock, "acquire")
-    told, reply = cancelled.send(Cancel(parked))
-    assert (told.seq, refused(told)) == (parked, "CallCancelled")
+    told, reply = cancelled.send(Cancel(parked, timed_out=why == "CallTimeout"))
+    assert (told.seq, refused(told)) == (parked, why)
     assert result(reply) == CancelResult.WITHDRAWN
     woken, _ = holder.send(calling(lock, "release"))
     assert woken.session == next_one.session
@@ -225,17 +226,6 @@ def test_a_timeout_after_the_grant_has_no_effect(log: Log) -> None:
     assert result(client.read(lock, "locked")) is True
     (again,) = log.decide(client.again(parked, calling(lock, "acquire")))
     assert result(again) is True
-
-
-def test_a_timeout_before_the_grant_withdraws_the_call(log: Log) -> None:
-    holder, client = log.open(), log.open()
-    lock = holder.create(Lock)
-    holder.call(lock, "acquire")
-    parked = client.park(lock, "acquire")
-    told, reply = client.send(Cancel(parked, timed_out=True))
-    assert (told.seq, refused(told)) == (parked, "CallTimeout")
-    assert result(reply) == CancelResult.WITHDRAWN
-    assert holder.call(lock, "release") is None
 
 
 def test_cancelling_a_failed_acquire_releases_nothing(client: Client, other: Client) -> None:

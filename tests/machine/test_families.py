@@ -203,6 +203,7 @@ def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, cl
     ask(client, locks, 1, "acquire")
     for _ in range(2):  # Without its key, the second call would find the lock unlocked, and raise.
         result(client.ask(release))
+    assert idle(log, 1) == ["all[1]"]
     log.pass_time(24 * 3600)
     assert names(log) == ["all"]
 
@@ -317,6 +318,17 @@ def test_idle_keys_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None
     begin_anew(log.machines[0].state)  # As the next comparison of the replicas does.
     assert (names(log), log.applied.next_deadline_ns) == (["all"], None)
     assert len(log.machines[0].snapshot()) < before + 20
+
+
+def test_what_only_an_idle_key_has_referred_to_goes_with_it(log: JudgedLog, client: Client, other: Client) -> None:
+    maps, lock = family(client, Map, idle_ttl_s=8), result(other.ask(creation(Lock))).object_id
+    ask(client, maps, 1, "set", "lock", Handle(lock))
+    assert list(map(log.machines[0].calls.has_idle_ttl, (id_of(log, "all[1]"), lock, 99))) == [True, False, False]
+    other.ask(CloseSession())
+    assert [len(idle(log, seconds)) for seconds in (9, 1)] == [2, 0]
+    ask(client, maps, 1, "set", 1, 1)
+    client.ask(Delete(maps))
+    assert log.machines[0].state.rounds == {}
 
 
 def test_a_key_is_read_outside_the_log_only_in_the_round_of_its_last_call(log: JudgedLog, client: Client) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import gc
 import itertools
 import os
 import re
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +44,8 @@ BOTH_KINDS = pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], 
 class JudgedLog(AlwaysRestoredLog):
     def decide(self, *entries: Entry) -> list[Reply]:
         before, replies = self.machines[0].quarantined, super().decide(*entries)
-        assert self.machines[0].quarantined == (before if (told := self.applied.quarantined) is None else told)
+        untold = set(self.machines[0].quarantined) ^ set(before if (told := self.applied.quarantined) is None else told)
+        assert {each.method for each in untold} <= {"restore()"}, "only a copy that awaits its Resume is not reported"
         return replies
 
     def blame(self, object_id: int, *entries: Entry, method: str = "it", **more: Any) -> list[Reply]:
@@ -137,7 +140,6 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
     [
         ({}, False, "no longer waiting. Give it fixed code with concoord.upgrade('bad',"),
         ({"answered_below": 9}, False, "in slots 3 to 8, their changes are undone"),
-        ({"kind": FaultKind.FINALIZER}, False, "concoord.resume('bad')"),
         ({"kind": FaultKind.REPLY}, True, "All answered calls are kept. The usual causes"),
         ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),
         ({"keeps_calls": True}, True, "put back what is missing"),
@@ -151,6 +153,15 @@ def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to
     told = describe(client.ask(calling(bad, "add")))
     assert (log.quarantined(), text in told) == ({lock, bad} if is_frozen else {bad}, True)
     assert re.findall(r"share state with it \((\d+)\)", told) == ["1"] * is_frozen
+
+
+@pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.FINALIZER])
+def test_a_deleted_object_is_freed_unless_its_finalizer_crashes(log: JudgedLog, client: Client, kind: Any) -> None:
+    log.blame(bad := client.create(Worker), kind=kind)
+    instance = weakref.ref(log.machines[0].objects[bad].instance)
+    client.ask(Delete(bad))
+    gc.collect()
+    assert (instance() is None) is (kind is FaultKind.OTHER)
 
 
 def test_a_command_that_brings_the_fault_is_only_refused(log: JudgedLog, client: Client) -> None:
@@ -250,7 +261,8 @@ def test_a_release_through_a_suspended_object_frees_a_shared_lock_unless_it_is_a
     lock = client.create(Lock)
     bad = client.create(Worker, Handle(lock))
     client.call(bad, "acquire")
-    log.blame(bad)
+    result(*log.blame(bad, client.entry(calling(bad, "release")), method="a guard"))
+    client.call(lock, "acquire")
     client.call(bad, "release")
     client.ask(Resume(bad))
     assert client.call(bad, "acquire") is True

@@ -255,16 +255,6 @@ def test_a_restore_reports_opened_and_ended_sessions(log: RestoredLog) -> None:
     assert applied.next_slot == log.machines[0].next_slot
 
 
-def test_a_late_retry_of_an_ended_session_is_told_the_same_after_a_restore(log: RestoredLog, client: Client) -> None:
-    append = calling(client.create(Register), "append", 1)
-    client.ask(append)
-    executed = client.seq
-    client.send(CloseSession())
-    log.restore()
-    replies = log.decide(client.again(executed, append), client.entry(append))
-    assert list(map(refused, replies)) == ["OutcomeUnknown", "SessionExpired"]
-
-
 @pytest.mark.slow
 def test_waiting_calls_keep_their_order_after_a_restore(log: RestoredLog) -> None:
     holder, other = log.open(), log.open()

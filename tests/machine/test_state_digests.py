@@ -36,6 +36,8 @@ def test_each_object_of_a_users_class_is_compared_a_second_after_its_code_has_ru
         client.read(one, method)
     ask(client, family(client, Worker), 1, "add")
     assert log.applied.compare_at_ns == due_ns
+    log.machines[1].restore(log.machines[0].snapshot())
+    client.read(one, "peek")
     log.machines[1].objects[one].instance.total += 1
     ours, theirs = compare(log)
     assert [(each.name, each.ran, each.reads, each in theirs) for each in ours] == [
@@ -47,10 +49,11 @@ def test_each_object_of_a_users_class_is_compared_a_second_after_its_code_has_ru
 
 
 def test_many_objects_are_compared_at_once(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.machine.state_digests._MANY_OBJECTS", 3)
-    for delay_ns in (SECOND_NS, SECOND_NS, 0):
+    monkeypatch.setattr("concoord_ray.machine.state_digests._MANY_OBJECTS", 100)
+    for delay_ns in (*[SECOND_NS] * 99, 0):
         client.create(Worker)
         assert log.applied.compare_at_ns == log.time_ns + delay_ns
+    assert list(map(len, compare(log))) == [100, 100]
 
 
 def test_a_log_of_an_earlier_release_is_not_compared(log: Log) -> None:

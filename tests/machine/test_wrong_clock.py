@@ -12,11 +12,12 @@ import concoord_ray as concoord
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Map, RateLimiter, Set
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, Entry
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, Entry, FaultRecord
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import now
 from tests.executor.test_sandbox import BEGAN_NS, SandboxedLog
 from tests.machine.log import SECOND_NS, Client, Log, calling
+from tests.machine.test_families import ask, family
 from tests.machine.test_reinstate import Alarmed, reinstated
 
 DAY_S = 86_400
@@ -25,6 +26,9 @@ BEGAN_S = 1_800_000_000
 
 
 class Watch:
+    def __init__(self) -> None:
+        self.made_s = now()
+
     def time(self) -> float:
         return now()
 
@@ -191,7 +195,8 @@ def stamps(rules_version: int) -> Any:
         log.time_ns += passed_ns
         methods = ["note_when_open", "note", "note_later"] * 5
         opening = calling(noted, "note", opens=passed_ns > 0)
-        log.decide(*(client.entry(calling(noted, each)) for each in methods), client.entry(opening))
+        faults = [FaultRecord((99,), "of another object", "crashed")] * (passed_ns == 2000)
+        log.decide(*map(client.entry, (*(calling(noted, each) for each in methods), opening)), fault_records=faults)
     return client.call(noted, "report")
 
 
@@ -221,6 +226,11 @@ def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_t
     state.rules_version, state.lead_ns, state.group_leads_ns = RULES_VERSION, 5, {1: 1, 2: 3}
     state.set_clocks(Batch(passed_ns, wall_passed_ns, ()))
     assert (state.time_ns, state.wall_ns, state.lead_ns, state.group_leads_ns) == after
+
+
+def test_the_first_call_of_a_key_is_later_than_its_constructor(client: Client) -> None:
+    watches = family(client, Watch)
+    assert ask(client, watches, 1, "time") > client.log.machines[0].objects[watches + 1].instance.made_s
 
 
 def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:

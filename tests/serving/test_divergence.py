@@ -16,7 +16,6 @@ from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotP
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
-    RULES_VERSION,
     Batch,
     FaultKind,
     FaultRecord,
@@ -31,7 +30,6 @@ from concoord_ray.runtime.timer import call_later
 from concoord_ray.serving.divergence import Comparison
 from concoord_ray.serving.service import _DIGEST_BYTES
 from concoord_ray.serving.snapshot_transfer import Snapshot, StateKeeping
-from tests.machine.log import Log
 from tests.machine.test_reply_digests import Oracle
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
@@ -269,23 +267,6 @@ def test_a_follower_that_waits_for_the_leaders_state_can_lead() -> None:
     cluster.run(4.0)
     assert client.call(careless, "add") == 1
     assert cluster.leader.service.state._differs_at == 0
-
-
-def test_every_called_object_is_compared_also_by_a_replica_that_was_restored_meanwhile() -> None:
-    log = Log()
-    client = log.open()
-    made = [client.create(Careless) for _ in range(100)]
-    first, restored = log.machines[0], StateMachine("here")
-    restored.restore(first.snapshot())
-    reports = []
-    for machine in (first, restored):
-        assert machine.take_applied().compare_at_ns is not None
-        machine.apply_batch(machine.next_slot, Batch(0, 0, (), rules_version=RULES_VERSION, compares=True))
-        applied = machine.take_applied()
-        assert applied.compare_at_ns is None
-        reports += applied.digests
-    assert reports[0] == reports[1]
-    assert [each.object_id for each in reports[0].objects] == made
 
 
 # Replicas whose state contradicts a fault record.

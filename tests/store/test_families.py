@@ -10,13 +10,14 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.client.pagination import list_all
-from concoord_ray.objects import Barrier, Counter, Event, Map, Semaphore
+from concoord_ray.objects import Barrier, Counter, Event, Map, Queue, Semaphore
 from concoord_ray.objects.locks import Lock
-from concoord_ray.protocol.commands import RULES_0_2, ListObjects
+from concoord_ray.protocol.commands import RULES_0_2, Acknowledge, ListObjects
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL
 from tests.machine.log import Client, Handle, Log, calling, creation, error, result
 from tests.machine.restored import AlwaysRestoredLog
-from tests.machine.test_families import ask, family, id_of, names
+from tests.machine.test_families import ask, family, id_of, idle, names, of_key
+from tests.machine.test_reinstate import copy_of, reinstated
 
 
 @pytest.fixture
@@ -76,6 +77,20 @@ def test_an_object_goes_when_it_is_like_a_new_one_of_its_own_time_unless_it_was_
     assert names(client.log) == ["all", "all[1]"]
 
 
+def test_a_users_constructor_runs_only_for_a_key_whose_object_must_be_picklable(client: Client) -> None:
+    class Lazy:
+        def __init__(self) -> None:
+            self.rows = (each for each in range(int(concoord.key())))
+
+    assert "generator" in str(error(client.ask(of_key(family(client, Lazy), 1, "any"))))
+
+
+def test_a_map_that_begins_with_items_stays_when_it_is_empty_and_its_copy_is_listed(client: Client) -> None:
+    ask(client, family(client, Map, {1: 1}), 1, "clear")
+    assert ask(client, reinstated(client, copy_of(client.log, "all")), 1, "size") == 0
+    assert names(client.log) == ["all", "all[1]", "copy", "copy[1]"]
+
+
 def test_a_subclass_stays_unless_it_says_itself_when_it_is_as_new(client: Client) -> None:
     class Counting(Lock):
         count = 0
@@ -102,6 +117,14 @@ def test_containers_stay_in_a_log_of_an_earlier_release_and_go_afterwards(monkey
         for each in families:
             ask(client, each, 1, "clear")
         assert names(client.log) == ["Map", "Event", "Map[1]", "Event[1]"]
+        family(Log().open(), Barrier, 0)  # Its arguments were not checked either.
     for each, key in itertools.product(families, (2, 1)):
         ask(client, each, key, "clear")
     assert names(client.log) == ["Map", "Event"]
+
+
+def test_idle_keys_that_refer_only_to_each_other_go_together() -> None:
+    client = Log().open()
+    ask(client, family(client, Queue, idle_ttl_s=8), 1, "put", given=(2,))
+    client.ask(Acknowledge(), (1, client.seq))
+    assert idle(client.log, 10) == []

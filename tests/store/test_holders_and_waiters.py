@@ -89,6 +89,8 @@ def test_the_report_lists_holders_and_waiters_of_all_objects(log: Log) -> None:
 
     found = uses(log)
     assert (found.n_objects, found.n_sessions, found.n_waiting, found.n_used) == (3, 2, 1, 2)
+    log.machines[1].restore(log.machines[1].snapshot())
+    assert uses(log) == found
     ledger, gpus = found.used
     assert (ledger.name, ledger.class_name, ledger.n_holders, ledger.n_waiting) == ("ledger", "Lock", 1, 1)
     (holder,), (waiting,) = ledger.holders, ledger.waiting
@@ -162,15 +164,6 @@ def test_holders_of_a_deleted_object_are_reported_without_its_name(log: Log, cli
     assert (found.name, found.class_name, found.n_holders) == (None, "", 1)
 
 
-def test_the_report_is_the_same_after_a_restore(log: Log, client: Client) -> None:
-    lock = client.create(Lock, name="lock")
-    client.call(lock, "acquire")
-    client.park(lock, "acquire")
-    before = uses(log)
-    log.machines[1].restore(log.machines[1].snapshot())
-    assert uses(log) == before
-
-
 def test_a_description_has_the_class_text_size_and_waiters_of_an_object(log: Log, client: Client) -> None:
     shelf = client.create(Shelf, name="shelf")
     client.park(shelf, "borrow")
@@ -180,6 +173,8 @@ def test_a_description_has_the_class_text_size_and_waiters_of_an_object(log: Log
     assert report.size_bytes is not None
     assert 0 < report.size_bytes < 1_000
     assert report.use.n_waiting == 1
+    client.call(client.create(Queue, name="jobs"), "put", "x" * 5_000)
+    assert 5_000 < (decode_report(ask(log, DescribeObject("jobs", 10))).size_bytes or 0) < 6_000
 
 
 def test_the_description_of_a_large_object_is_cut_and_has_no_size(log: Log, client: Client) -> None:
@@ -188,14 +183,6 @@ def test_the_description_of_a_large_object_is_cut_and_has_no_size(log: Log, clie
     report = decode_report(ask(log, DescribeObject("shelf", 10)))
     assert report.size_bytes is None
     assert len(report.text) < 2_100
-
-
-def test_the_size_of_a_queue_includes_its_items(log: Log, client: Client) -> None:
-    jobs = client.create(Queue, name="jobs")
-    client.call(jobs, "put", "x" * 5_000)
-    size_bytes = decode_report(ask(log, DescribeObject("jobs", 10))).size_bytes
-    assert size_bytes is not None
-    assert 5_000 < size_bytes < 6_000
 
 
 def test_the_description_of_an_unpicklable_object_names_the_fault(log: Log, client: Client) -> None:

@@ -179,8 +179,9 @@ def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client
         "def count(*, seen=[]): seen.append(1); return len(seen)",
         "def count(): count.n += 1; return count.n\ncount.n = 0",
         "seen = functools.cache(lambda: [])\ndef count(): seen().append(1); return len(seen())",
+        "seen = functools.cache(lambda _: [])\ndef count(): seen(len).append(1); return len(seen(len))",
     ],
-    ids=["iterator", "closure", "default", "keyword default", "attribute", "cache"],
+    ids=["iterator", "closure", "default", "keyword default", "attribute", "cache", "the object's cache"],
 )
 def test_what_functions_keep_outlasts_snapshots_and_upgrades(client: Client, load: Load, source: str) -> None:
     source = f"import functools, itertools\n{source}\nclass Ids:\n def next(self): return count() * 1"
@@ -267,11 +268,12 @@ def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(cl
     assert client.call(table, "get", "other") == [1, 2]
 
 
-def test_keys_cannot_lose_fields(client: Client, load: Load) -> None:
+@pytest.mark.parametrize("is_opaque", [False, True])
+def test_keys_cannot_lose_fields(client: Client, load: Load, is_opaque: bool) -> None:
     key = load(FIRST.replace("n: int", "n: int\n    zone: int")).Key
-    table = client.create(Map, {key(1, 1): "a", key(1, 2): "b"})
+    table = client.create(Map, {1: make_opaque({key(1, 1)}), 2: 2} if is_opaque else {key(1, 1): 1, key(1, 2): 2})
     assert "would be mixed up" in str(error(client.ask(upgrading(table, Map, None, load(FIRST).Key))))
-    assert client.call(table, "values") == ["a", "b"]
+    assert client.call(table, "size") == 2
 
 
 @pytest.mark.parametrize(
