@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import sys
 import time
+from functools import partial
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.client.call_tracker import IDLE_TICKS, CallTracker, _Loss
+from concoord_ray.client.call_tracker import IDLE_TICKS, CallTracker
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.errors import (
     CallCancelled,
@@ -24,6 +25,7 @@ from concoord_ray.errors import (
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import (
+    OWN,
     Call,
     Cancel,
     CloseSession,
@@ -39,9 +41,10 @@ from concoord_ray.protocol.commands import (
     encode_message,
     encode_plain,
 )
+from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.messages import Busy, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.roles.wire import Serving, WatchProcess, WireMessage
-from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
+from concoord_ray.roles.wire import Serving, ShuttingDown, WatchProcess, WireMessage
+from tests.support.roles import ENSEMBLE, GATEWAY, LEADER, NoDiscovery, Sent, boot
 
 SESSION = 7
 
@@ -188,9 +191,10 @@ def test_calls_move_in_order_from_an_idle_session_that_expired_to_a_new_one(proc
 def test_a_loss_that_only_a_cancellation_found_fails_the_next_call(process: Process) -> None:
     process.tracker.cancel(process.begin())
     process.receive(expired(2, was_idle=False))
+    assert process.tracker.left_session == SESSION
     with pytest.raises(SessionExpired, match="not sent"):
         process.begin().result()
-    assert process.begin().ending is None
+    assert (process.tracker.left_session, process.begin().ending) == (OWN, None)
 
 
 # Gateways that watch this process.
@@ -217,34 +221,13 @@ def test_each_connected_gateway_is_asked_to_watch_this_process(
 # Abandoned calls.
 
 
-def test_a_grant_after_a_cancel_is_acknowledged_once_it_is_released(process: Process) -> None:
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_grant_that_its_cancelled_caller_did_not_take_is_released(process: Process, order: int) -> None:
+    """The reply is still on its way, or the caller's event loop or thread has not seen it."""
     call = process.begin()
-    assert process.commands() == [(1, acquire("1"))]
-    process.tracker.cancel(call)
-    process.tracker.perform()
-    assert process.commands() == [(2, Cancel(1))]
-    process.answer(1, True)
-    assert process.acks() == ()
-    process.answer(2, 1)
-    assert process.acks() == ((1, 2),)
-
-
-def test_a_grant_is_acknowledged_once_its_caller_has_taken_it(process: Process) -> None:
-    call = process.begin()
-    process.answer(1, True)
-    process.look()
-    assert process.acks() == ()
-    assert call.result() is True
-    process.look()
-    assert process.acks() == ((1, 1),)
-
-
-def test_a_grant_that_its_cancelled_caller_did_not_take_is_released(process: Process) -> None:
-    """The reply has arrived, but the caller's event loop or thread has not seen it."""
-    call = process.begin()
-    process.answer(1, True)
-    process.tracker.cancel(call)
-    process.tracker.perform()
+    for step in (partial(process.answer, 1, True), partial(process.tracker.cancel, call))[::order]:
+        step()
+        process.tracker.perform()
     assert process.commands() == [(1, acquire("1")), (2, Cancel(1))]
     process.look()
     assert process.acks() == ()
@@ -279,7 +262,7 @@ def test_a_grant_that_a_withdrawal_finds_goes_to_the_waiting_caller(process: Pro
     assert process.acks() == ()
     assert call.result() is True
     process.look()
-    assert process.acks() == ((1, 1),)
+    assert (process.acks(), process.tracker._answered) == (((1, 1),), {})
 
 
 def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
@@ -439,25 +422,26 @@ def test_a_call_that_cannot_be_encoded_fails_once_the_session_is_open(sent: Sent
 def test_closing_a_client_leaves_sent_calls_with_an_unknown_outcome(sent: Sent, is_leaderless: bool) -> None:
     """As when another thread calls concoord.shutdown() or ray.shutdown()."""
     process = Process(sent)
+    process.tracker.begin(read := PendingCall(acquire("1"), readonly=True))
     first = process.begin()
     if is_leaderless:
         process.tracker.disconnected(LEADER)
     second = process.begin()
     process.tracker.abandon()
+    with pytest.raises(SessionExpired):
+        read.result()
     with pytest.raises(OutcomeUnknown):
         first.result()
     with pytest.raises(SessionExpired if is_leaderless else OutcomeUnknown):
         second.result()
 
 
-def test_closing_a_client_fails_reads_with_session_expired(sent: Sent) -> None:
-    process = Process(sent)
-    call = PendingCall(acquire("1"), readonly=True)
-    process.tracker.begin(call)
+def test_a_read_that_has_to_store_something_is_sent_again_as_a_command(process: Process) -> None:
+    process.tracker.begin(call := PendingCall(acquire("1"), readonly=True))
     process.tracker.perform()
-    process.tracker.abandon()
-    with pytest.raises(SessionExpired):
-        call.result()
+    assert call.entry is not None
+    process.receive(Reply(SESSION, call.entry.seq, Outcome.REFUSED, encode_message(Refusal("ProtocolViolation", ""))))
+    assert process.commands() == [(1, replace(acquire("1"), was_read=True))]
 
 
 # A recovery.
@@ -469,7 +453,17 @@ def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left
         assert isinstance(question, Read)
         process.answer(question.entry.seq, 86_400 * 10**9)
 
-    process.tracker._former_ensemble, process.tracker._loss = "the lost ensemble", _Loss.UNTOLD
+    lost = recovered_id(ENSEMBLE, "0" * 32)
+    process.tracker.succeed("an unrelated ensemble", SESSION)
+    for former in (ENSEMBLE, lost, recovered_id(ENSEMBLE, "1" * 32)):
+        process.tracker.succeed(former)
+    process.tracker.succeed(ENSEMBLE, SESSION)
+    assert process.tracker.last_used == lost, "the first loss is the one to report"
+    not_told: list[Command] = [Lookup("name"), Call(1, "__repr__", "1", b"")]
+    for seq, untold in enumerate(not_told, 1):
+        process.tracker.begin(PendingCall(untold))
+        process.tracker.perform()
+        assert process.commands() == [(seq, untold)]
     process.tracker.cancel(process.begin())
     answer_question()
     told = process.begin()
@@ -477,14 +471,18 @@ def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left
     with pytest.raises(SessionExpired, match="kept up to 1970-01-02T00:00:00"):
         told.result()
     process.begin()
-    assert process.commands() == [(1, acquire("1"))]
+    assert (process.commands(), process.tracker.last_used) == ([(3, acquire("1"))], ENSEMBLE)
+    process.tracker.gone(lost)
+    assert process.tracker.is_recovered
 
 
 @pytest.mark.parametrize("has_grants", [True, False])
 def test_after_a_restart_only_a_process_that_held_something_gets_an_error(process: Process, has_grants: bool) -> None:
     old = process.tracker
-    old.gone()
+    old.receive(GATEWAY, [ShuttingDown(ENSEMBLE)])
+    assert (old.is_gone, old.is_recovered, old.gateway.member) == (True, False, GATEWAY)
     process.tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "the same process")
+    assert process.tracker.last_used == ""
     process.tracker.succeed(old.last_used, old.left_session)
     process.tracker.connected(LEADER)
     process.receive(Leading())

@@ -18,6 +18,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.client import current_grant
 from concoord_ray.errors import GrantLost
+from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.testing import LocalEnsemble
 from concoord_ray.threadingobject import DLock, DSemaphore
 
@@ -314,10 +315,38 @@ def test_an_exit_by_hand_does_not_choose_among_the_blocks_of_others(thread: Call
         thread(permits.__exit__)
 
 
-def test_ended_blocks_do_not_pile_up_in_a_chain_of_tasks() -> None:
-    context = contextvars.Context()
-    for _ in range(3 * current_grant._MOST_ENDED):
-        block = current_grant.BlockContext(None, (), "1", is_exact=False)
+def of_key(key: int, object_id: int = 1) -> ObjectInfo:
+    return ObjectInfo(object_id, None, "Lock", {}, family=1, key_text=str(key))
+
+
+def test_a_call_belongs_to_the_innermost_block_of_its_object_that_its_caller_has_not_left() -> None:
+    def block_of(caller: str, key: int = 1, *, is_acquire: bool = False) -> Any:
+        return current_grant.current_block(story, of_key(key, object_id=5), caller, is_acquire=is_acquire)
+
+    def story() -> None:
+        first, second = (current_grant.before_acquire(story, of_key(1), "1") for _ in range(2))
+        assert first.number < second.number
+        assert [block_of("1"), block_of("1", is_acquire=True), block_of("2")] == [None, second, second]
+        assert block_of("2", key=2) is None
+        outer, inner = (current_grant.BlockContext(story, [of_key(1)], "3@task") for _ in range(2))
+        outer.enter()
+        inner.enter()
+        assert current_grant.before_acquire(story, of_key(1), "3@task") == block_of("2@task") == inner.id
+        assert block_of("3@next task") == second
+        of_another = current_grant.before_acquire(story, of_key(1), "2")
+        outer.leave()
+        assert [each.id for each in current_grant.running_blocks()] == [second, inner.id, of_another]
+
+    contextvars.Context().run(story)
+
+
+def test_only_open_with_blocks_pile_up_in_a_chain_of_tasks() -> None:
+    context, lasting = contextvars.Context(), current_grant.BlockContext(Printer, (), "1")
+    context.run(lasting.enter)
+    for key in range(current_grant._MOST_ENDED):
+        block = current_grant.BlockContext(Printer, (), "1")
         context.run(block.enter)
         block.leave()
-    assert len(context[current_grant._blocks]) == current_grant._MOST_ENDED + 1
+        context.run(current_grant.before_acquire, Printer, of_key(key), "1")
+    blocks = context[current_grant._blocks]
+    assert (blocks[0], len(blocks)) == (lasting, current_grant._MOST_ENDED + 2)

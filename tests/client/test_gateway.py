@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import msgspec
 import pytest
@@ -14,10 +14,11 @@ from concoord_ray.client import gateway as gateway_module
 from concoord_ray.client.call_tracker import CallTracker
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.gateway import GatewayRole
+from concoord_ray.client.session import Failed
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, encode_plain
+from concoord_ray.protocol.commands import PLAIN, Entry, MethodFlag, Outcome, encode_plain
 from concoord_ray.protocol.messages import Leading, NotLeader, Reply, Request
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
@@ -73,7 +74,8 @@ async def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, mo
     waiting = await collecting(one, "a")
     one.receive(CLIENT, [Post("b", FIVE)])
     await one.leave()
-    assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown())]
+    one.connected(OTHER)
+    assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown()), (OTHER, ShuttingDown())]
     assert await one.collect("b") == 5
     for early_or_late in (waiting, one.collect("c")):
         with pytest.raises(OutcomeUnknown):
@@ -111,6 +113,7 @@ def test_a_gateway_opens_a_session_and_the_first_call_follows_the_handshake(sent
     assert to == LEADER
     assert isinstance(opening, Request)
     one.receive(LEADER, [Reply(0, opening.entry.seq, PLAIN, encode_plain(7))])
+    assert (sent[-1][0], one._opening) == (CLIENT, {})
     tracker.receive(GATEWAY, [sent[-1][1]])
     tracker.connected(LEADER)
     assert call.entry is not None
@@ -118,6 +121,26 @@ def test_a_gateway_opens_a_session_and_the_first_call_follows_the_handshake(sent
     tracker.receive(LEADER, [NotLeader(None, True)])
     tracker.connected(LEADER)
     assert tracker.leader is None, "the gateway is believed only once"
+
+
+def test_without_a_leader_a_gateway_repeats_an_expiry_but_leaves_an_opening_to_its_client(sent: Sent) -> None:
+    def is_idle() -> bool:
+        with patch.object(one.messenger, "tick_in") as tick_in:
+            one.tick(time.monotonic())
+        return bool(tick_in.called)
+
+    one = gateway(CLIENT)
+    one.connected(LEADER)
+    one.receive(LEADER, [Leading()])
+    one.receive(CLIENT, [Request(Entry(0, 1, (), b""))])
+    sent.clear()
+    assert not is_idle()
+    one.ended(Failed(0, 1, OutcomeUnknown()))
+    one._client_died(7)
+    assert not is_idle()
+    one.ended(Failed(0, min(one._dying), OutcomeUnknown()))
+    one.ended(Reply(0, min(one._dying), PLAIN, b""))
+    assert ([to for to, _ in sent], is_idle()) == ([LEADER, LEADER], True)
 
 
 def test_a_client_posts_a_result_to_each_new_gateway_until_its_ref_has_resolved(sent: Sent) -> None:

@@ -7,11 +7,14 @@ import pickle
 import queue
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+import concoord_ray as concoord
 from concoord_ray import MultiLock
 from concoord_ray.api.handle import Handle
+from concoord_ray.client.context_managers import WaitFor
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.runtime.methods import OnlyByHandle
@@ -236,3 +239,27 @@ def test_rwlock_read_refuses_remote_and_aio(ensemble: LocalEnsemble) -> None:
 def test_methods_that_run_in_the_caller_need_a_handle() -> None:
     with pytest.raises(OnlyByHandle):
         RWLock().read()
+
+
+def test_the_end_of_a_limiters_block_needs_no_session(concoord_local: Any) -> None:
+    limiter = concoord.RateLimiter.remote(rate=1e-3, burst=2)
+    with limiter:
+        concoord_local.expire_session()
+    assert limiter.available() == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("timeout", "values", "notified"),
+    [(None, [5], []), (None, [0, 0, 5], [True, True]), (1e6, [0, 0, ""], [True, False]), (0, [0], [])],
+)
+def test_wait_for_waits_until_its_predicate_holds_or_a_wait_times_out(
+    is_async: bool, timeout: Any, values: list[Any], notified: list[bool]
+) -> None:
+    client = Mock(call=Mock(side_effect=notified), call_async=AsyncMock(side_effect=notified))
+    make, predicate = Mock(), (AsyncMock if is_async else Mock)(side_effect=values)
+    wait_for = WaitFor(Mock(concoord_caller=lambda: (client, make)))
+    last = asyncio.run(wait_for.aio(predicate, timeout)) if is_async else wait_for(predicate, timeout)
+    assert (last, predicate.call_count) == (values[-1], len(values))
+    waits = [each.args[2]["timeout"] for each in make.mock_calls]
+    assert [each is None if timeout is None else 0 < each <= timeout for each in waits] == [True] * len(notified)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import itertools
 import pickle
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import ray
@@ -16,6 +17,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.client import Client
+from concoord_ray.client.sharded_families import in_each
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.testing import LocalEnsemble
 
@@ -36,19 +38,22 @@ def down(name: str) -> Iterator[None]:
         yield
 
 
-def test_each_process_finds_a_key_in_the_same_ensemble(concoord_local: LocalEnsemble) -> None:
-    async def listed() -> set[Any]:
+def test_each_process_finds_a_key_in_the_same_ensemble(
+    concoord_local: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def listed() -> list[Any]:
         await family.configure.aio(10)
-        return {key async for key in family.keys() if await family.contains.aio(key)}  # noqa: SIM118
+        return [key async for key in family.keys() if await family.contains.aio(key)]  # noqa: SIM118
 
     family, keys = counters(), [key for each in KEYS.values() for key in each]
+    monkeypatch.setattr("concoord_ray.store.object_table._PAGE_IDS", 1)
     concoord_local.restart()
     same = [counters(), pickle.loads(pickle.dumps(family)), *(concoord.get("all", ensemble=each) for each in KEYS)]
     assert [[each[key].increment() for each in same] for key in keys] == [[1, 2, 3, 4, 5]] * 6
     assert {name: concoord.list_objects(ensemble=name)[1:] for name in KEYS} == {
         name: [f"all[{key}]" for key in own] for name, own in KEYS.items()
     }
-    assert (asyncio.run(listed()), {*same}) == ({*keys}, {family})
+    assert (asyncio.run(listed()), {*same}) == (keys, {family})
     assert (4 not in family, ray.get(family.contains.options(timeout=9).remote(family[5].getvalue.remote()))) == (
         True,
         True,
@@ -152,3 +157,20 @@ def test_mistakes_are_refused_and_change_nothing() -> None:
             mistake()
     with concoord.MultiLock([locks[7], locks[9]]):
         assert [family[key].getvalue() for key in (0, 7, 5)] == [0] * 3
+
+
+@pytest.mark.parametrize(
+    ("ensembles", "outcomes", "tried", "told"),
+    [
+        ("a", [concoord.QuorumLost("why")], "a", r"^QuorumLost\('why"),
+        ("cab", [KeyError("why")], "a", r"^KeyError\('why"),
+        ("cab", [None, KeyError("why")], "ac", r"^ConcoordError.*\['a'\], but not \['b', 'c'\].*KeyError"),
+        ("ba", [concoord.QuorumLost("why")], "a", r"^QuorumLost.*\[\], but not \['a', 'b'\]"),
+    ],
+)
+def test_the_last_ensemble_is_spared_after_a_failure(ensembles: str, outcomes: Any, tried: str, told: str) -> None:
+    do = Mock(side_effect=outcomes)
+    with pytest.raises((concoord.ConcoordError, KeyError)) as raised:
+        in_each("It", ensembles, do, last="b")
+    assert re.search(told, repr(raised.value))
+    assert [each.args[0] for each in do.mock_calls] == [*tried]

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
+from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Outcome
 from concoord_ray.protocol.messages import Reply
 from tests.machine.log import Client, Log, calling, error, refused, result
@@ -69,7 +72,9 @@ class Story:
     def read(self, method: str, of: int | None = None) -> Any:
         return result(self.session("reader").read(self.object_id if of is None else of, method))
 
-    def does(self, who: str, method: str, *args: Any, of: int | None = None, **kwargs: Any) -> dict[str, Any]:
+    def does(
+        self, who: str, method: str, *args: Any, of: int | None = None, within: BlockId | None = None, **kwargs: Any
+    ) -> dict[str, Any]:
         """Call, as ``who``: every call that this answers, by ``who``, or ``who.method`` of one that waits for news.
 
         ``who`` is a session, or "session:caller". An error is told as its type.
@@ -78,7 +83,7 @@ class Story:
         client = self.session(name)
         command = calling(self.object_id if of is None else of, method, *args, owner=owner or "main", **kwargs)
         self._told[client.session, client.seq + 1] = f"{who}.lost" if method == "lost" else who
-        return self._outcomes(client.send(command))
+        return self._outcomes(client.send(replace(command, block=within)))
 
     def cancel(self, who: str) -> dict[str, Any]:
         """Cancel the last call of ``who``: the calls that this answers, but for the cancelled one and the cancel."""

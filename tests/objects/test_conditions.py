@@ -34,39 +34,24 @@ def waiting(*names: str) -> Story:
 
 
 def test_a_notified_wait_returns_with_the_lock() -> None:
-    story = waiting("a")
-    assert story.does("b", "acquire") == {"b": True}
+    story = Story(Condition)
+    story.does("a", "acquire")
+    story.does("b", "acquire")
+    assert (story.does("a", "wait"), story.waits_for(100)) == ({"b": True}, {})
     assert story.does("b", "notify") == {"b": None}
     assert story.does("b", "release") == {"b": None, "a": True}
     assert story.does("c", "acquire", blocking=False) == {"c": False}
     assert story.does("a", "release") == {"a": None}
 
 
-def test_wait_grants_the_lock_to_the_next_caller() -> None:
-    story = Story(Condition)
-    story.does("a", "acquire")
-    story.does("b", "acquire")
-    assert story.does("a", "wait") == {"b": True}
-    assert story.does("b", "release") == {"b": None}
-    assert story.waits_for(100) == {}
-
-
-def test_notify_wakes_waiters_in_order() -> None:
+@pytest.mark.parametrize(("call", "last"), [(("notify", 2), {}), (("notify_all",), {"c": True})])
+def test_notify_wakes_waiters_in_order(call: Any, last: Any) -> None:
     story = waiting("a", "b", "c")
     story.does("n", "acquire")
-    story.does("n", "notify", 2)
+    assert story.does("n", *call) == {"n": None}
     assert story.does("n", "release") == {"n": None, "a": True}
     assert story.does("a", "release") == {"a": None, "b": True}
-    assert story.does("b", "release") == {"b": None}
-
-
-def test_notify_all_wakes_all_waiters_in_order() -> None:
-    story = waiting("a", "b", "c")
-    story.does("n", "acquire")
-    assert story.does("n", "notify_all") == {"n": None}
-    assert story.does("n", "release") == {"n": None, "a": True}
-    assert story.does("a", "release") == {"a": None, "b": True}
-    assert story.does("b", "release") == {"b": None, "c": True}
+    assert story.does("b", "release") == {"b": None, **last}
 
 
 def test_notified_waiters_queue_behind_earlier_callers_for_the_lock() -> None:
@@ -116,8 +101,6 @@ def test_end_wait_times_a_call_out_in_its_own_slot() -> None:
 
 
 def test_wait_returns_false_with_the_lock_after_a_timeout() -> None:
-    story = waiting("a")
-    story.does("b", "acquire", timeout=5)
     story = Story(Condition)
     story.does("a", "acquire")
     story.does("a", "wait", timeout=2)
@@ -244,18 +227,11 @@ def test_a_waiter_that_leaves_after_its_timeout_passes_no_notification_on() -> N
     assert len(story.read("inspect").waiting) == 1
 
 
-@pytest.mark.parametrize("lock", [3, "lock", Condition])
-def test_a_condition_refuses_a_value_that_is_no_lock(lock: Any) -> None:
-    story = Story(Lock)
-    failure = story.session("a")
-    with pytest.raises(AssertionError, match="TypeError"):
-        failure.create(Condition, lock)
-
-
-def test_a_condition_refuses_a_semaphore_as_its_lock() -> None:
+def test_a_condition_refuses_a_value_that_is_no_lock() -> None:
     story = Story(Semaphore)
-    with pytest.raises(AssertionError, match="a Lock or RLock of this ensemble is needed"):
-        story.session("a").create(Condition, Handle(story.object_id))
+    for lock in (3, "lock", Condition, Handle(story.object_id)):
+        with pytest.raises(AssertionError, match=r"TypeError.*a Lock or RLock of this ensemble is needed"):
+            story.session("a").create(Condition, lock)
 
 
 @pytest.mark.parametrize("timeout", ["1", 1e12])
@@ -274,7 +250,7 @@ def test_setting_an_event_wakes_all_waiting_calls() -> None:
     story.does("a", "wait")
     story.does("b", "wait", timeout=10)
     assert story.does("x", "set") == {"a": True, "b": True, "x": None}
-    assert story.does("c", "wait") == {"c": True}
+    assert story.does("c", "wait") == story.does("c", "wait", 0) == story.does("c", "wait", -1) == {"c": True}
     assert story.read("is_set") is True
 
 
@@ -282,17 +258,9 @@ def test_calls_wait_for_an_event_again_after_clear() -> None:
     story = Story(Event)
     story.does("x", "set")
     story.does("x", "clear")
-    assert story.read("is_set") is False
+    assert (story.read("is_set"), story.call("a", "wait", 0), story.call("a", "wait", -1)) == (False, False, False)
     assert story.does("a", "wait", timeout=1) == {}
     assert story.waits_for(2) == {"a": False}
-
-
-@pytest.mark.parametrize("timeout", [0, -1])
-def test_waiting_for_an_event_without_time_returns_the_flag(timeout: float) -> None:
-    story = Story(Event)
-    assert story.does("a", "wait", timeout) == {"a": False}
-    story.does("x", "set")
-    assert story.does("a", "wait", timeout) == {"a": True}
 
 
 # CountDownLatch.
@@ -323,18 +291,11 @@ Broken = threading.BrokenBarrierError
 
 def test_a_barrier_opens_for_all_when_the_last_party_arrives() -> None:
     story = Story(Barrier, 3)
-    assert story.does("a", "wait") == {}
-    assert story.does("b", "wait") == {}
-    assert story.read("n_waiting") == 2
-    assert story.does("c", "wait") == {"a": 0, "b": 1, "c": 2}
-    assert story.read("n_waiting") == 0
-
-
-def test_a_barrier_can_be_used_again() -> None:
-    story = Story(Barrier, 2)
-    for _ in range(3):
-        story.does("a", "wait")
-        assert story.does("b", "wait") == {"a": 0, "b": 1}
+    for timeout in (None, 0, 1):  # It can be used again, and its last party needs no time.
+        assert story.does("a", "wait") == story.does("b", "wait") == {}
+        assert (story.read("n_waiting"), story.read("inspect").primitive) == (2, "<DBarrier waiters=2/3>")
+        assert story.does("c", "wait", timeout) == {"a": 0, "b": 1, "c": 2}
+        assert (story.read("n_waiting"), story.read("parties")) == (0, 3)
 
 
 def test_a_barrier_for_one_party_never_waits() -> None:
@@ -349,40 +310,16 @@ def test_abort_and_reset_of_a_barrier_end_waiting_calls_with_an_error(method: st
     assert story.does("x", method) == {"a": Broken, "b": Broken, "x": None}
     assert story.read("broken") is (method == "abort")
     assert story.does("a", "wait") == ({"a": Broken} if method == "abort" else {})
-
-
-def test_a_broken_barrier_works_again_after_reset() -> None:
-    story = Story(Barrier, 2)
-    story.does("x", "abort")
     story.does("x", "reset")
-    story.does("a", "wait")
-    assert story.does("b", "wait") == {"a": 0, "b": 1}
+    assert [story.does(who, "wait") for who in "abc"] == [{}, {}, {"a": 0, "b": 1, "c": 2}]
 
 
-def test_a_timeout_breaks_the_barrier_for_all() -> None:
-    story = Story(Barrier, 3)
+@pytest.mark.parametrize(("default", "timeout"), [(None, 1), (1, None), (None, 0)])
+def test_a_timeout_breaks_the_barrier_for_all(default: int | None, timeout: int | None) -> None:
+    story = Story(Barrier, 3, timeout=default)
     story.does("a", "wait", timeout=5)
-    story.does("b", "wait", timeout=1)
-    assert story.waits_for(2) == {"a": Broken, "b": Broken}
-    assert story.read("broken") is True
-
-
-def test_a_wait_with_timeout_zero_breaks_the_barrier_at_once() -> None:
-    story = Story(Barrier, 3)
-    story.does("a", "wait")
-    assert story.does("b", "wait", timeout=0) == {"a": Broken, "b": Broken}
-
-
-def test_the_timeout_of_a_barrier_is_the_default_of_wait() -> None:
-    story = Story(Barrier, 2, timeout=1)
-    story.does("a", "wait")
-    assert story.waits_for(2) == {"a": Broken}
-
-
-def test_the_last_party_of_a_barrier_passes_with_timeout_zero() -> None:
-    story = Story(Barrier, 2)
-    story.does("a", "wait")
-    assert story.does("b", "wait", timeout=0) == {"a": 0, "b": 1}
+    told = [story.does("b", "wait", timeout=timeout), story.waits_for(2)]
+    assert (told[0 if timeout == 0 else 1], story.read("broken")) == ({"a": Broken, "b": Broken}, True)
 
 
 @pytest.mark.parametrize("how", ["cancel", "end"])
@@ -399,10 +336,3 @@ def test_another_caller_takes_the_part_of_a_waiter_that_left_the_barrier(how: st
 def test_a_barrier_needs_a_positive_integer_of_parties(parties: Any) -> None:
     with pytest.raises(AssertionError, match=r"ValueError|TypeError"):
         Story(Barrier, parties)
-
-
-def test_a_barrier_shows_its_parties_and_waiters() -> None:
-    story = Story(Barrier, 4)
-    story.does("a", "wait")
-    assert story.read("parties") == 4
-    assert story.read("inspect").primitive == "<DBarrier waiters=1/4>"

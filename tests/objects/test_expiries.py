@@ -7,14 +7,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION
-from tests.machine.log import Handle, calling
-from tests.objects.calls import RestoredStory, Story, outcome
+from tests.machine.log import Handle
+from tests.objects.calls import RestoredStory, Story
 
 EXCLUSIVE = pytest.mark.parametrize(
     ("cls", "acquire", "release"),
@@ -86,6 +85,7 @@ def test_lost_tells_of_the_end_of_a_ray_task(cls: type, acquire: str, release: s
     story = Story(cls)
     story.does("w:1@task", acquire)
     story.does("w:1@task", "lost")
+    assert story.does("w:1@another", "lost") == {"w:1@another.lost": RuntimeError}
     assert story.end("w", task="task") == {"w:1@task.lost": True}
 
 
@@ -107,46 +107,111 @@ def test_a_late_release_by_another_thread_of_the_holder_frees_nothing(cls: type)
     assert (story.does("a:2", "release"), holders(story)) == ({"a:2": GrantLost}, ["main"])
 
 
+GRANTS = {"outer": ("a:1", BlockId("1", 1)), "inner": ("a:1", BlockId("1", 2)), "other": ("a:2", None)}
+#: A call's caller, block and name, and the ``GRANTS`` that it means.
+MEANT: list[Any] = [
+    ("a:1", None, None, ["outer", "inner"]),
+    ("a:2", None, None, ["other"]),
+    ("a:1", BlockId("1", 1), None, ["outer"]),
+    ("a:1", BlockId("1", 2), None, ["inner"]),
+    ("a:2", BlockId("1", 1), None, ["outer"]),
+    ("a:3", BlockId("1", 3), None, ["inner"]),
+    ("a:3", BlockId("2", 1), None, ["other"]),
+    ("a:2", BlockId("1", 2, is_open=False), None, ["other"]),
+    ("a:1", None, "inner", ["inner"]),
+    ("b:1", None, "inner", ["inner"]),
+]
+
+
+def granted(ttl: int | None = 5, *, has_expired: bool = True) -> Story:
+    """Return a semaphore with the ``GRANTS``, and by default an expired grant of another process."""
+    story = Story(Semaphore, 4)
+    for name, (who, block) in GRANTS.items():
+        story.does(who, "acquire", within=block, ttl=ttl, name=name)
+    if has_expired:
+        story.does("c", "acquire", ttl=1, name="expired")
+    story.passes(1)
+    return story
+
+
+def names(story: Story) -> list[str]:
+    return [each.name for each in story.read("inspect").holders]
+
+
+@pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
+def test_an_extension_renews_only_the_grants_that_it_means(who: str, block: Any, name: Any, meant: Any) -> None:
+    story = granted()
+    assert story.does(who, "extend", 60, within=block, name=name) == {who: True}
+    story.passes(5)
+    assert names(story) == meant
+
+
+@pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
+def test_a_release_frees_the_oldest_grant_that_it_means(who: str, block: Any, name: Any, meant: Any) -> None:
+    for story in (granted(), granted(None, has_expired=False)):
+        assert story.does(who, "release", within=block, name=name) == {who: None}
+        assert names(story) == [each for each in GRANTS if each != meant[0]]
+
+
+@pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
+@pytest.mark.parametrize("order", [("other", "inner", "outer"), ("outer", "inner", "other")])
+def test_lost_waits_until_one_grant_that_it_means_has_expired_or_all_are_released(
+    who: str, block: Any, name: Any, meant: Any, order: Any
+) -> None:
+    expiring, releasing, ends = granted(), granted(), [each for each in order if each in meant]
+    assert [each.does(who, "lost", within=block, name=name) for each in (expiring, releasing)] == [{}, {}]
+    for each in order:
+        expiring.does("x", "extend", 1, name=each)
+        assert expiring.waits_for(1).get(f"{who}.lost") is (True if each == ends[0] else None)
+        assert releasing.does("x", "release", name=each).get(f"{who}.lost") is (False if each == ends[-1] else None)
+
+
 @pytest.mark.parametrize(
-    ("caller", "block", "name", "extended"),
+    ("block", "name", "told"),
     [
-        ("a:1", None, None, ["outer", "inner"]),
-        ("a:2", None, None, ["other"]),
-        ("a:3", None, None, RuntimeError),
-        ("a:1", BlockId("1", 1), None, ["outer"]),
-        ("a:3", BlockId("1", 1), None, ["outer"]),
-        ("a:3", BlockId("1", 3), None, ["inner"]),
-        ("a:2", BlockId("1", 2, is_open=False), None, ["other"]),
-        ("a:3", BlockId("1", 2, is_open=False), None, GrantLost),
-        ("b:1", None, "inner", ["inner"]),
-        ("b:1", None, "expired", GrantLost),
-        ("a:1", None, "unknown", GrantLost),
+        (None, None, [RuntimeError, RuntimeError, RuntimeError]),
+        (BlockId("1", 2, is_open=False), None, [RuntimeError, GrantLost, RuntimeError]),
+        (BlockId("1", 2, is_exact=True, is_open=False), None, [RuntimeError, GrantLost, GrantLost]),
+        (None, "unknown", [RuntimeError, GrantLost, GrantLost]),
+        (None, "expired", [True, GrantLost, GrantLost]),
     ],
 )
-def test_an_extension_renews_only_the_grants_that_it_means(caller: str, block: Any, name: Any, extended: Any) -> None:
-    def call(who: str, block: BlockId | None, method: str, *args: Any, **kwargs: Any) -> Any:
-        command = calling(story.object_id, method, *args, owner=who[2:], **kwargs)
-        return outcome(story.session(who[0]).ask(replace(command, block=block)))
-
-    story = RestoredStory(Semaphore, 4)
-    grants = {"outer": ("a:1", BlockId("1", 1)), "inner": ("a:1", BlockId("1", 2)), "other": ("a:2", None)}
-    for label, grant in {**grants, "expired": ("c:1", None)}.items():
-        call(*grant, "acquire", ttl=5 if label in grants else 1, name=label)
+def test_a_call_that_means_no_live_grant_changes_nothing(block: Any, name: Any, told: Any) -> None:
+    story, calls = granted(), {"lost": (), "extend": (1,), "release": ()}
+    assert [story.does("a:3", each, *calls[each], within=block, name=name).popitem()[1] for each in calls] == told
     story.passes(1)
-    answer = call(caller, block, "extend", 60, name=name)
-    assert call("b:1", None, "release", name="expired") is GrantLost
-    story.passes(5)
-    assert ([each.name for each in story.read("inspect").holders] if answer is True else answer) == extended
+    assert (names(story), story.read("value")) == ([*GRANTS], 1)
 
 
-@pytest.mark.parametrize(("other", "name"), [("a:2", None), ("a:1", "watched")])
-def test_lost_waits_for_its_own_permit_alone(other: str, name: str | None) -> None:
-    story = Story(Semaphore, 2)
-    story.does("a:1", "acquire", name="watched")
-    story.does(other, "acquire", name="other")
-    assert story.does("a:1", "lost", name=name) == {}
-    assert story.does("b", "release", name="other") == {"b": None}
-    assert story.does("b", "release", name="watched") == {"b": None, "a:1.lost": False}
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_without_a_ttl_any_thread_may_signal_but_a_name_releases_only_its_own_permits(has_expired: bool) -> None:
+    story = granted(None, has_expired=has_expired)
+    assert story.does("a:1", "release", 2, name="inner") == {"a:1": RuntimeError}
+    assert story.does("a:3", "release", within=BlockId("1", 2, is_open=False)) == {"a:3": None}
+    story.does("b", "acquire", name="other")
+    assert story.does("b", "release", name="other") == {"b": RuntimeError}
+    assert names(story) == ["inner", "other", "other"]
+
+
+@pytest.mark.parametrize("cls", [Lock, RLock])
+def test_a_release_for_an_earlier_grant_leaves_a_lock_held(cls: type) -> None:
+    story, ended = Story(cls), BlockId("1", 1, is_exact=True, is_open=False)
+    token = story.does("a", "acquire_fenced", name="first")["a"]
+    assert [story.does("a", "release", token)["a"] for _ in range(2)] == [None, GrantLost]
+    story.does("a:2", "acquire", name="second")
+    assert story.does("a", "release", token, name="second") == {"a": TypeError}
+    assert story.does("a", "release", name="first") == story.does("a", "release", within=ended) == {"a": GrantLost}
+    assert names(story) == ["second"]
+
+
+def test_the_readers_of_an_rwlock_lose_their_grants_one_by_one() -> None:
+    story = Story(RWLock)
+    for thread in "12":
+        story.does(f"a:{thread}", "acquire_read", ttl=int(thread), name=thread)
+        assert story.does(f"a:{thread}", "lost") == story.does(f"b:{thread}", "lost", name=thread) == {}
+    assert story.waits_for(1) == {"a:1.lost": True, "b:1.lost": True}
+    assert story.does("a:2", "release_read") == {"a:2": None, "a:2.lost": False, "b:2.lost": False}
+    assert [story.does(who, "release_read")[who] for who in ("a:2", "a:1")] == [RuntimeError, GrantLost]
 
 
 def test_a_token_names_an_expired_grant_in_any_process() -> None:
@@ -253,10 +318,12 @@ def test_a_multilock_extends_all_of_its_locks_or_none() -> None:
     assert story.read("locked") is False
 
 
-def test_a_lock_lingers_no_longer_than_its_ttl() -> None:
+@pytest.mark.parametrize("meanwhile", ["locked", "force_release"])
+def test_a_lock_lingers_no_longer_than_its_ttl(meanwhile: str) -> None:
     story = RestoredStory(Lock)
     story.call("a", "acquire", ttl=1, linger=60)
     story.end("a")
+    assert story.call("b", meanwhile) is True
     story.passes(1)
     assert (story.read("locked"), is_clean(story)) == (False, True)
     assert story.log.machines[1].objects.instances()[0][1]._expiries._expired == {}
@@ -274,12 +341,16 @@ def test_all_locks_of_a_multilock_expire() -> None:
 def test_the_ttl_starts_again_after_a_conditions_wait() -> None:
     story = RestoredStory(Lock)
     condition = story.session("a").create(Condition, Handle(story.object_id))
-    token = story.call("a", "acquire_fenced", ttl=2)
-    story.does("a", "wait", 10, of=condition)
-    assert story.waits_for(10) == {"a": False}
-    story.does("a", "lost", token)
-    assert [story.waits_for(1), story.waits_for(1)] == [{}, {"a.lost": True}]
-    assert "too late" in str(story.fails("a", "release", token))
+    token = story.does("a", "acquire_fenced", within=BlockId("main", 1), ttl=2, name="kept")["a"]
+    story.does("a", "wait", 10, of=condition, within=BlockId("main", 2))
+    assert (story.waits_for(10), names(story)) == ({"a": False}, ["kept"])
+    assert story.does("a", "lost", token) == story.does("a:2", "lost", within=BlockId("main", 1)) == {}
+    assert [story.waits_for(1), story.waits_for(1)] == [{}, {"a.lost": True, "a:2.lost": True}]
+    assert story.does("a", "notify", of=condition) == {"a": GrantLost}
+    assert "ttl was over" in str(story.fails("a", "release", token))
+    story.call("a", "acquire", ttl=1)
+    story.passes(1)
+    assert [story.does("a", "release", of=condition)["a"] for _ in range(2)] == [GrantLost, RuntimeError]
 
 
 @pytest.mark.parametrize("inner_s", [1, 5])
@@ -295,12 +366,13 @@ def test_the_ttl_of_an_inner_block_leaves_the_outer_permit_alone(inner_s: int) -
     assert is_clean(story)
 
 
-def test_a_release_that_is_partly_late_frees_the_other_permits() -> None:
+@pytest.mark.parametrize(("n", "told", "free"), [(1, None, 2), (2, None, 3), (3, GrantLost, 3)])
+def test_a_release_frees_the_newer_permits_before_it_is_late(n: int, told: Any, free: int) -> None:
     story = Story(Semaphore, 3)
     story.call("a", "acquire", ttl=1)
     story.call("a", "acquire", n=2)
     story.passes(1)
-    assert (story.does("a", "release", 3), story.read("value")) == ({"a": GrantLost}, 3)
+    assert (story.does("a", "release", n), story.read("value")) == ({"a": told}, free)
 
 
 def test_only_the_latest_expired_grants_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -338,3 +410,23 @@ def test_a_forced_release_in_a_log_of_the_first_rules_is_replayed_as_it_was(monk
     story.call("b", "force_release")
     story.call("b", "acquire")
     assert (story.call("a", "release"), holders(story)) == (None, [])
+
+
+def test_a_log_of_the_second_rules_is_replayed_with_its_guesses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.2.0 gives these answers."""
+    monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
+    story = Story(Semaphore, 2)
+    story.does("a:1", "acquire", ttl=1)
+    story.does("a:2", "acquire")
+    assert story.does("a:2", "lost") == story.does("a:3", "lost") == {}
+    assert story.does("a:2", "release", name="new") == {"a:2": TypeError}
+    assert (story.does("a:2", "release"), holders(story)) == ({"a:2": None, "a:2.lost": False}, ["1"])
+    assert story.waits_for(1) == {"a:3.lost": True}
+    story.does("a:2", "acquire")
+    assert story.does("a:2", "release", 2) == {"a:2": GrantLost}
+    for cls, acquire, of_others in ((Lock, "acquire", {}), (RWLock, "acquire_read", {"a:2@u.lost": RuntimeError})):
+        story = Story(cls)
+        story.does("a:1@t", acquire)
+        assert (story.does("a:1@t", "lost"), story.does("a:2@u", "lost")) == ({}, of_others)
+        assert story.does("b", "lost") == {"b.lost": RuntimeError}
+        assert story.does("a:2@t", "lost") == ({"a:2@t.lost": RuntimeError} if of_others else {})

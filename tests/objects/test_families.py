@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
+import concoord_ray as concoord
 from concoord_ray.objects import Event, Map, Queue, RateLimiter, Semaphore, Set
+from concoord_ray.protocol.commands import Acknowledge
 from tests.machine.log import Log
 from tests.machine.test_families import ask, family, names, of_key
 
@@ -20,6 +22,8 @@ from tests.machine.test_families import ask, family, names, of_key
         (Map, ({1: 2},), [("clear",)], None),
         (Set, (), [("add", 1)], ("discard", 1)),
         (Queue, (), [("put", 1), ("get",)], ("task_done",)),
+        (Queue, (), [("put", 1), ("task_done",)], ("get",)),
+        (Queue, (), [("get",)], None),
         (Queue, (), [("shutdown",)], None),
         (Semaphore, (1,), [("resize", 2)], ("resize", 1)),
         (RateLimiter, (1, 2), [("set_rate", 2)], ("set_rate", 1)),
@@ -29,14 +33,12 @@ from tests.machine.test_families import ask, family, names, of_key
 def test_a_key_stays_while_it_differs(cls: type, args: Any, staying: list[Any], going: Any) -> None:
     client = Log().open()
     keys = family(client, cls, *args)
-    for call in staying:
-        client.send(of_key(keys, 1, *call), (1, client.seq))
+    for call in [*staying, going] if going else staying:
+        if client.send(of_key(keys, 1, *call)):  # An answer that may yet be cancelled would keep the key too.
+            client.send(Acknowledge(), (1, client.seq))
         client.log.pass_time(1.5)
-        assert names(client.log) == ["all", "all[1]"]
-    if going is not None:
-        client.send(of_key(keys, 1, *going), (1, client.seq))
-        client.log.pass_time(1.5)
-        assert names(client.log) == ["all"]
+        assert names(client.log) == (["all"] if call is going else ["all", "all[1]"])
+    assert not list(client.log.machines[0].state.timers.live()), "a timer would keep the object in memory"
 
 
 def test_a_watched_map_stays_until_it_is_idle_and_the_next_has_later_versions() -> None:
@@ -47,3 +49,16 @@ def test_a_watched_map_stays_until_it_is_idle_and_the_next_has_later_versions() 
     for _ in range(30):
         client.log.pass_time(1.001)
     assert ask(client, maps, 1, "version", reader="a watch") > first + 1_000_000
+
+
+def test_a_key_keeps_its_own_settings_even_if_they_are_its_familys_former_ones(concoord_local: Any) -> None:
+    permits = concoord.Semaphore.options(name="permits").keyed(1)
+    limits = concoord.RateLimiter.options(name="limits").keyed(1, 1)
+    with permits[1], limits[1]:
+        permits.configure(5)
+        limits.configure(5, 5)
+        permits[1].resize(1)
+        limits[1].set_rate(1, 1)
+    for _ in range(3):
+        concoord_local.advance(2)
+    assert (permits[1].value(), limits[1].available()) == (1, 1)

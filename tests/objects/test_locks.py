@@ -20,14 +20,6 @@ LOCKS = pytest.mark.parametrize("cls", [Lock, RLock])
 
 
 @LOCKS
-def test_lost_is_false_after_a_release(cls: type) -> None:
-    story = Story(cls)
-    story.does("a", "acquire")
-    assert story.does("a", "lost") == {}
-    assert story.does("a", "release") == {"a": None, "a.lost": False}
-
-
-@LOCKS
 def test_lost_is_answered_before_the_lock_is_granted_to_the_next_caller(cls: type) -> None:
     story = Story(cls)
     token = story.does("a", "acquire_fenced")["a"]
@@ -51,11 +43,6 @@ def test_force_release_ends_the_grant_and_makes_its_token_stale(cls: type) -> No
 
 
 @LOCKS
-def test_force_release_of_a_free_lock_returns_false(cls: type) -> None:
-    assert Story(cls).does("admin", "force_release") == {"admin": False}
-
-
-@LOCKS
 def test_lost_raises_if_the_caller_has_no_such_grant(cls: type) -> None:
     story = Story(cls)
     assert story.does("a", "lost") == {"a.lost": RuntimeError}
@@ -68,6 +55,7 @@ def test_lost_raises_if_the_caller_has_no_such_grant(cls: type) -> None:
 def test_the_end_of_a_ray_task_releases_its_lock_and_cancels_its_waiting_call(cls: type) -> None:
     story = Story(cls)
     story.does("worker:7@t1", "acquire")
+    assert story.does("worker:7@t0", "acquire", blocking=False) == {"worker:7@t0": False}
     story.does("b", "acquire")
     assert story.end("worker", task="t0") == {}
     assert story.end("worker", task="t1") == {"b": True}
@@ -75,13 +63,6 @@ def test_the_end_of_a_ray_task_releases_its_lock_and_cancels_its_waiting_call(cl
     story.does("c", "acquire")
     assert story.end("worker", task="t2") == {"worker:7@t2": "CallCancelled"}
     assert story.does("b", "release") == {"b": None, "c": True}
-
-
-@LOCKS
-def test_the_next_ray_task_of_a_worker_does_not_own_the_lock_of_the_last_one(cls: type) -> None:
-    story = Story(cls)
-    story.does("worker:7@t1", "acquire")
-    assert story.does("worker:7@t2", "acquire", blocking=False) == {"worker:7@t2": False}
 
 
 @LOCKS
@@ -95,13 +76,6 @@ def test_inspect_shows_the_lock_holder_and_the_waiting_callers(cls: type) -> Non
     seen = story.read("inspect")
     assert [(h.token, h.for_s, h.process) for h in seen.holders] == [(token, 3.0, "a test")]
     assert [(w.owner, w.for_s) for w in seen.waiting] == [("x", 2.0), ("main", 2.0)]
-
-
-def test_the_repr_of_a_lock_is_that_of_concoord() -> None:
-    story = Story(Lock)
-    assert story.read("inspect").primitive == "<DLock unlocked>"
-    story.does("a", "acquire")
-    assert story.read("inspect").primitive == "<DLock locked>"
 
 
 @LOCKS
@@ -138,6 +112,7 @@ def test_a_lock_lingers_after_the_end_of_its_holder(cls: type, how: str) -> None
     assert story.does("b", "acquire") == {}
     assert story.end("a", task="t1" if how == "task" else None) == {}
     assert story.waits_for(29.9) == {}
+    assert story.call("without a name", "acquire", blocking=False) is False
     assert story.read("locked") is True
     assert story.waits_for(0.1) == {"b": True}
 
@@ -178,13 +153,6 @@ def test_a_waiting_caller_with_the_dead_holders_name_overtakes_the_queue(cls: ty
     assert story.end("a2") == {"b": True}
 
 
-def test_a_caller_without_a_name_does_not_get_a_lingering_lock() -> None:
-    story = Story(Lock)
-    story.does("a", "acquire", linger=30)
-    story.end("a")
-    assert story.does("b", "acquire", blocking=False) == {"b": False}
-
-
 # Lock.
 
 
@@ -194,18 +162,14 @@ def test_a_lock_is_granted_first_come_first_served() -> None:
     for name in "bcd":
         story.waits(name, "acquire")
     assert story.wakes("a", "release") == {"b": True}
-    assert story.wakes("b", "release") == {"c": True}
+    assert story.call("new", "acquire", blocking=False) is False
+    assert story.wakes("any process", "release") == {"c": True}
     assert story.wakes("c", "release") == {"d": True}
+    assert story.read("inspect").primitive == "<DLock locked>"
     assert story.call("d", "release") is None
-    assert story.read("locked") is False
-
-
-def test_a_released_lock_goes_to_the_queue_before_new_callers() -> None:
-    story = Story(Lock)
-    story.call("a", "acquire")
-    story.waits("b", "acquire")
-    assert story.wakes("a", "release") == {"b": True}
-    assert story.call("c", "acquire", blocking=False) is False
+    assert (story.read("locked"), story.read("inspect").primitive) == (False, "<DLock unlocked>")
+    assert repr(story.fails("d", "release")) == "RuntimeError('release unlocked lock')"
+    assert story.call("admin", "force_release") is False
 
 
 def test_the_holder_of_a_lock_waits_if_it_acquires_it_again() -> None:
@@ -215,24 +179,11 @@ def test_the_holder_of_a_lock_waits_if_it_acquires_it_again() -> None:
     assert story.wakes("b", "release") == {"a": True}
 
 
-def test_a_lock_may_be_released_by_another_process() -> None:
-    story = Story(Lock)
-    story.call("a", "acquire")
-    assert story.call("b", "release") is None
-    assert story.read("locked") is False
-
-
-def test_releasing_a_free_lock_raises_the_error_of_threading() -> None:
-    story = Story(Lock)
-    failure = story.fails("a", "release")
-    assert type(failure) is RuntimeError
-    assert failure.args == ("release unlocked lock",)
-
-
 def test_each_grant_of_a_lock_has_a_token_above_all_earlier_ones() -> None:
     story = Story(Lock)
     tokens = []
     for name in "abc":
+        tokens.append(story.session(name).call(story.session(name).create(Lock), "acquire_fenced"))  # Of another lock.
         tokens.append(story.call(name, "acquire_fenced"))
         story.call(name, "release")
     tokens.append(story.call("a", "acquire_fenced"))
@@ -240,13 +191,6 @@ def test_each_grant_of_a_lock_has_a_token_above_all_earlier_ones() -> None:
     tokens.append(story.wakes("a", "release", token=tokens[-1])["b"])
     assert tokens == sorted(set(tokens))
     assert all(type(token) is int and token > 0 for token in tokens)
-
-
-def test_tokens_of_all_locks_come_from_one_counter() -> None:
-    story = Story(Lock)
-    client = story.session("a")
-    tokens = [client.call(client.create(Lock), "acquire_fenced") for _ in range(3)]
-    assert tokens == sorted(set(tokens))
 
 
 def test_releasing_a_lock_with_a_stale_token_raises_and_changes_nothing() -> None:
@@ -278,21 +222,13 @@ def test_acquire_returns_false_or_token_zero_after_a_timeout() -> None:
 def test_the_end_of_the_holders_session_grants_the_lock_to_the_next_caller(method: str) -> None:
     story = Story(Lock)
     story.call("a", method)
-    story.waits("b", "acquire")
-    story.waits("c", "acquire")
+    for name in ("gone", "b", "c"):
+        story.waits(name, "acquire")
+    assert story.ends("gone") == {}
     assert story.ends("a") == {"b": True}
     assert story.ends("b") == {"c": True}
     assert story.ends("c") == {}
     assert story.read("locked") is False
-
-
-def test_the_end_of_a_waiting_session_does_not_release_the_lock() -> None:
-    story = Story(Lock)
-    story.call("a", "acquire")
-    story.waits("b", "acquire")
-    story.waits("c", "acquire")
-    assert story.ends("b") == {}
-    assert story.wakes("a", "release") == {"c": True}
 
 
 def test_a_lock_whose_acquire_is_cancelled_goes_to_the_next_caller() -> None:
@@ -338,13 +274,16 @@ def test_bad_arguments_of_a_locks_acquire_raise_and_change_nothing(
 # RLock.
 
 
-def test_the_owner_of_an_rlock_acquires_it_again_and_releases_it_as_often() -> None:
+def test_only_the_owner_of_an_rlock_acquires_it_again_and_releases_it_as_often_or_by_its_end() -> None:
     story = Story(RLock)
-    assert story.does("a", "acquire") == {"a": True}
-    assert story.does("a", "acquire") == {"a": True}
-    assert story.does("b", "acquire") == {}
+    assert story.fails("a", "release").args == ("cannot release un-acquired lock",)
+    assert story.does("a", "acquire") == story.does("a", "acquire") == {"a": True}
+    assert [(each.depth, each.owner, each.process) for each in story.read("inspect").holders] == [(2, "main", "a test")]
+    assert story.fails("b", "release").args == ("cannot release un-acquired lock",)
+    assert story.does("b", "acquire") == story.does("c", "acquire") == {}
     assert story.does("a", "release") == {"a": None}
     assert story.does("a", "release") == {"a": None, "b": True}
+    assert (story.does("b", "acquire"), story.end("b")) == ({"b": True}, {"c": True})
 
 
 def test_another_thread_of_the_same_process_is_another_owner_of_an_rlock() -> None:
@@ -353,13 +292,6 @@ def test_another_thread_of_the_same_process_is_another_owner_of_an_rlock() -> No
     assert story.does("a:2", "acquire", blocking=False) == {"a:2": False}
     assert story.does("a:2", "release") == {"a:2": RuntimeError}
     assert story.does("a:1", "acquire") == {"a:1": True}
-
-
-def test_only_its_owner_can_release_an_rlock() -> None:
-    story = Story(RLock)
-    assert story.fails("a", "release").args == ("cannot release un-acquired lock",)
-    story.does("a", "acquire")
-    assert story.fails("b", "release").args == ("cannot release un-acquired lock",)
 
 
 def test_all_levels_of_an_rlock_have_one_token_and_the_next_owner_a_higher_one() -> None:
@@ -373,14 +305,6 @@ def test_all_levels_of_an_rlock_have_one_token_and_the_next_owner_a_higher_one()
     assert story.read("locked") is True
 
 
-def test_the_end_of_a_session_releases_all_levels_of_its_rlock() -> None:
-    story = Story(RLock)
-    story.does("a", "acquire")
-    story.does("a", "acquire")
-    story.does("b", "acquire")
-    assert story.end("a") == {"b": True}
-
-
 def test_cancelling_a_repeated_acquire_releases_one_level_of_an_rlock() -> None:
     story = Story(RLock)
     story.does("a", "acquire")
@@ -389,14 +313,6 @@ def test_cancelling_a_repeated_acquire_releases_one_level_of_an_rlock() -> None:
     assert story.read("locked") is True
     assert story.does("a", "release") == {"a": None}
     assert story.read("locked") is False
-
-
-def test_inspect_shows_the_depth_of_an_rlock() -> None:
-    story = Story(RLock)
-    story.does("a", "acquire")
-    story.does("a", "acquire")
-    (holder,) = story.read("inspect").holders
-    assert (holder.depth, holder.owner, holder.process) == (2, "main", "a test")
 
 
 class RestoredStory(Story):

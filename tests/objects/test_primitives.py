@@ -15,12 +15,14 @@ import pytest
 
 from concoord_ray import objects, threadingobject
 from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.objects import Lock, Queue, RateLimiter, Semaphore, WorkQueue
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
 from concoord_ray.protocol import callers
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import limits
+from concoord_ray.runtime.methods import readonly
 from concoord_ray.threadingobject import DLock, DMultiLock
-from tests.machine.log import Client, Log, calling, error, result
+from tests.machine.log import Client, Handle, Log, calling, error, result
 from tests.machine.restored import RestoredLog
 from tests.objects.calls import Story, outcome
 
@@ -274,3 +276,32 @@ def test_a_call_costs_no_more_with_a_thousand_waiters_than_with_ten(cls: type) -
         wake = Entry(holder.session, holder.seq + 1, (), encode_message(calling(object_id, *wakes)))
         costs.append(calls_of(executor, encode_message(Batch(log.time_ns, log.time_ns, (wake,)))))
     assert 10 < costs[1] <= costs[0] < 400
+
+
+class Reader:
+    def __init__(self, other: Any) -> None:
+        self.other = other
+
+    @readonly
+    def call(self, method: str, *args: Any) -> Any:
+        return getattr(self.other, method)(*args)
+
+
+@pytest.mark.parametrize(
+    ("made", "first", "changes"),
+    [
+        ((Lock,), ("acquire",), [("release",), ("force_release",)]),
+        ((Semaphore, 2), ("acquire",), [("acquire",), ("release",), ("resize", 3)]),
+        ((RateLimiter, 1), ("acquire",), [("acquire",), ("refund", 1), ("charge", 1), ("pause", 1), ("set_rate", 2)]),
+        ((Queue,), ("put", 1), [("put", 2), ("get",), ("task_done",), ("shutdown",)]),
+        ((WorkQueue,), ("put", 1), [("put", 2), ("receive",), ("purge",), ("shutdown",)]),
+    ],
+)
+def test_a_readonly_method_cannot_change_a_primitive(made: Any, first: Any, changes: Any) -> None:
+    story = Story(*made)
+    story.call("a", *first)
+    reader = story.session("a").create(Reader, Handle(story.object_id))
+    before = bytes(story.log.machines[0].snapshot())
+    for change in changes:
+        assert "a @readonly method cannot" in str(error(story.session("a").read(reader, "call", *change))), change
+    assert bytes(story.log.machines[0].snapshot()) == before

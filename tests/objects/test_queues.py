@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import queue
 import random
+from fractions import Fraction
 
 import pytest
 
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects import LifoQueue, PriorityQueue, Queue
+from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.runtime.methods import blocking, method_flags, readonly, when
 from concoord_ray.threadingobject import DQueue
 from tests.objects.calls import Story
@@ -68,6 +70,14 @@ def test_a_priority_queue_returns_equal_items_in_the_order_of_their_puts() -> No
     for item in ((1.0, "b"), (1, "a"), (0, "c"), (1, "b")):
         story.does("p", "put", item)
     assert [story.does("g", "get")["g"] for _ in range(4)] == [(0, "c"), (1, "a"), (1.0, "b"), (1, "b")]
+
+
+def test_a_priority_queue_remembers_that_it_has_opaque_values_and_orders_them_as_python_does() -> None:
+    story, half = Story(PriorityQueue), Fraction(1, 2)
+    for item in ((1, make_opaque(half), 0), (1, 0), (1, 1), (1, make_opaque(half))):
+        story.call("p", "put", item)
+    assert vars(story.log.machines[0].objects[story.object_id].instance)["_has_sealed"]  # As 0.2.0 has stored it.
+    assert story.call("g", "get_many", 4) == [(1, 0), (1, half), (1, half, 0), (1, 1)]
 
 
 def test_putting_an_item_that_cannot_be_compared_raises_in_its_put() -> None:
@@ -148,14 +158,6 @@ def test_puts_behind_a_large_put_that_gives_up_are_served(how: str) -> None:
 # Cancelled calls.
 
 
-def test_the_item_of_a_cancelled_get_goes_to_the_next_get() -> None:
-    story = Story(Queue)
-    story.does("a", "get")
-    story.does("b", "get")
-    story.does("p", "put", "item")
-    assert story.cancel("a") == {"b": "item"}
-
-
 @pytest.mark.parametrize("waits", [False, True])
 def test_cancelling_a_put_removes_its_item_from_the_queue(waits: bool) -> None:
     story = Story(Queue, 2)
@@ -171,23 +173,15 @@ def test_cancelling_a_put_removes_its_item_from_the_queue(waits: bool) -> None:
     assert story.does("g", "get_many", 9) == {"g": ["b" if waits else "a", "c"]}
 
 
-def test_cancelling_a_put_after_its_item_was_taken_changes_nothing() -> None:
+@pytest.mark.parametrize("is_get_cancelled", [False, True])
+def test_cancelling_a_put_whose_item_was_taken_matters_only_if_the_get_is_cancelled(is_get_cancelled: bool) -> None:
     story = Story(Queue)
-    story.does("p", "put", "a")
-    assert story.does("g", "get") == {"g": "a"}
-    story.cancel("p")
-    assert story.does("x", "task_done") == {"x": None}
-    assert story.read("empty") is True
-
-
-def test_an_item_is_gone_if_both_its_put_and_its_get_are_cancelled() -> None:
-    story = Story(Queue)
-    story.does("p", "put", "a")
+    story.does("a", "get")
     story.does("g", "get")
-    story.cancel("p")
-    story.cancel("g")
+    story.does("p", "put", "item")
+    assert (story.cancel("a"), story.cancel("p"), story.does("j", "join")) == ({"g": "item"}, {}, {})
+    assert "j" in (story.cancel("g") if is_get_cancelled else story.does("g", "task_done"))
     assert story.read("empty") is True
-    assert story.does("x", "join") == {"x": None}
 
 
 def test_returned_items_get_their_old_places_in_any_order_of_cancels() -> None:
@@ -211,7 +205,8 @@ def test_a_cancelled_waiting_put_adds_nothing_and_a_dead_get_takes_nothing() -> 
     story.does("dead", "get")
     story.end("dead")
     assert story.does("p", "put", "c") == {"p": None}
-    assert story.read("qsize") == 1
+    assert (story.call("taker", "get"), story.read("inspect").holders) == ("c", ())
+    assert (story.end("taker"), story.read("empty")) == ({}, True), "an item is gone when its taker ends"
 
 
 class Jobs:
@@ -262,15 +257,6 @@ def test_join_waits_until_every_item_is_done() -> None:
     assert story.does("g", "task_done", 2) == {"g": ValueError}
     assert story.does("g", "task_done") == {"g": None, "j": None}
     assert story.does("g", "task_done") == {"g": ValueError}
-
-
-def test_an_item_is_gone_when_its_taker_ends() -> None:
-    story = Story(Queue)
-    story.does("p", "put", "a")
-    story.does("dead", "get")
-    assert story.read("inspect").holders == ()
-    story.end("dead")
-    assert story.read("empty") is True
 
 
 # The end.

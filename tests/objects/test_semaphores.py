@@ -25,17 +25,17 @@ def test_permits_are_granted_first_come_first_served() -> None:
     for name in "bcd":
         story.waits(name, "acquire")
     assert story.wakes("a", "release") == {"b": True}
-    assert story.wakes("b", "release", 2) == {"c": True, "d": True}
+    assert story.wakes("b", "release", 5) == {"c": True, "d": True}
     assert story.call("c", "release") is None
-    assert permits(story) == 1
+    assert permits(story) == 4
 
 
-def test_released_permits_go_to_waiting_calls_first() -> None:
-    story = Story(Semaphore, 0)
-    for name in "ab":
-        story.waits(name, "acquire")
-    assert story.wakes("c", "release", 5) == {"a": True, "b": True}
-    assert permits(story) == 3
+@pytest.mark.parametrize(("task", "served"), [(None, "bc"), ("t1", "b")])
+def test_the_end_of_a_session_or_ray_task_returns_its_permits(task: str | None, served: str) -> None:
+    story = Story(Semaphore, 2)
+    for who in ("w:1@t1", "w:1@t2", "b", "c"):
+        story.does(who, "acquire")
+    assert (story.end("w", task), permits(story)) == (dict.fromkeys(served, True), 0)
 
 
 @pytest.mark.parametrize("value", [-1, -100])
@@ -46,19 +46,11 @@ def test_a_semaphore_with_a_negative_value_is_refused_as_in_threading(value: int
         Story(Semaphore, value)
 
 
-@pytest.mark.parametrize("n", [0, -1])
-def test_releasing_fewer_than_one_permit_raises(n: int) -> None:
-    story = Story(Semaphore, 1)
-    failure = story.fails("a", "release", n)
-    assert type(failure) is ValueError
-    assert failure.args == ("n must be one or more",)
-    assert permits(story) == 1
-
-
 def test_a_release_can_add_any_number_of_permits() -> None:
     story = Story(Semaphore, 1)
     story.call("a", "acquire")
     story.call("b", "release", 10**12)
+    story.ends("b")
     assert permits(story) == 10**12
 
 
@@ -90,34 +82,6 @@ def test_a_semaphores_acquire_that_times_out_returns_false_and_takes_no_permit()
     assert permits(story) == 1
 
 
-def test_the_end_of_a_session_returns_its_permits() -> None:
-    story = Story(Semaphore, 2)
-    story.call("a", "acquire")
-    story.call("a", "acquire")
-    story.waits("b", "acquire")
-    story.waits("c", "acquire")
-    assert story.ends("a") == {"b": True, "c": True}
-
-
-def test_the_end_of_a_session_does_not_return_a_permit_that_another_released() -> None:
-    story = Story(Semaphore, 1)
-    story.call("a", "acquire")
-    story.call("b", "release")
-    story.ends("a")
-    assert permits(story) == 1
-
-
-def test_a_process_without_permits_releases_the_one_held_longest() -> None:
-    story = Story(Semaphore, 2)
-    story.call("a", "acquire")
-    story.call("b", "acquire")
-    story.call("c", "release")
-    story.ends("a")
-    assert permits(story) == 1
-    story.ends("b")
-    assert permits(story) == 2
-
-
 def test_the_permit_held_longest_is_found_by_grant_and_not_by_session() -> None:
     story = Story(Semaphore, 3)
     story.call("a", "acquire")
@@ -142,28 +106,14 @@ def test_a_session_releases_its_own_permits_first() -> None:
     assert permits(story) == 2
 
 
-def test_releasing_a_permit_that_nobody_held_adds_one() -> None:
-    story = Story(Semaphore, 0)
-    story.call("a", "release")
-    story.ends("a")
-    assert permits(story) == 1
-
-
 def test_a_permit_whose_acquire_is_cancelled_goes_to_the_next_caller() -> None:
     story = Story(Semaphore, 1)
     story.call("a", "acquire")
-    story.waits("b", "acquire")
-    assert story.cancels("a") == {"b": True}
+    for name in ("cancelled", "b"):
+        story.waits(name, "acquire")
+    assert (story.cancels("cancelled"), story.cancels("a")) == ({}, {"b": True})
     story.ends("a")
     assert permits(story) == 0
-
-
-def test_a_cancelled_waiting_acquire_takes_no_permit() -> None:
-    story = Story(Semaphore, 0)
-    story.waits("a", "acquire")
-    story.cancels("a")
-    story.call("b", "release")
-    assert permits(story) == 1
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -295,24 +245,14 @@ def test_permits_acquired_at_once_can_be_released_in_parts() -> None:
     assert story.read("value") == 5
 
 
-def test_a_semaphores_acquire_refuses_a_number_of_permits_as_blocking() -> None:
-    failure = Story(Semaphore, 5).fails("a", "acquire", 3)
-    assert type(failure) is TypeError
-    assert "acquire(n=3)" in str(failure)
-
-
 @pytest.mark.parametrize("n", [0, -1, 1.5, "2"])
 def test_a_number_of_permits_must_be_a_positive_integer(n: object) -> None:
     story = Story(Semaphore, 5)
     assert type(story.fails("a", "acquire", n=n)) in (TypeError, ValueError)
     assert type(story.fails("a", "release", n)) in (TypeError, ValueError)
     assert story.read("value") == 5
-
-
-def test_acquiring_more_permits_than_a_bounded_semaphore_has_raises() -> None:
-    story = Story(BoundedSemaphore, 2)
-    assert type(story.fails("a", "acquire", n=3)) is ValueError
-    assert story.does("a", "acquire", n=2) == {"a": True}
+    assert story.fails("a", "release", 0).args == ("n must be one or more",)
+    assert repr(story.fails("a", "acquire", 3)).startswith("TypeError('acquire(3) would take one permit: write acq")
 
 
 # Another size.
@@ -334,8 +274,9 @@ def test_resize_counts_held_permits(cls: type) -> None:
     assert type(story.fails("x", "resize", -1)) is ValueError
 
 
-def test_resize_ends_waiting_calls_for_more_permits_than_are_left() -> None:
+def test_calls_for_more_permits_than_a_bounded_semaphore_has_raise_also_after_a_resize() -> None:
     story = Story(BoundedSemaphore, 3)
+    assert story.does("a", "acquire", n=4) == {"a": ValueError}
     story.does("a", "acquire")
     story.does("big", "acquire", n=3)
     story.does("small", "acquire")
@@ -349,8 +290,9 @@ def test_only_a_holder_can_release_a_semaphore_with_holders_only() -> None:
     story = Story(Semaphore, 2, holders_only=True)
     story.does("a", "acquire")
     assert story.does("b", "release") == {"b": RuntimeError}
-    assert story.does("a", "release", 2) == {"a": RuntimeError}
-    assert story.read("value") == 1
+    story.does("b", "acquire", name="b's")
+    assert story.does("a", "release", 2) == story.does("a", "release", name="b's") == {"a": RuntimeError}
+    story.does("b", "release")
     assert story.does("a:another thread", "release") == {"a:another thread": None}
     assert story.does("a", "release") == {"a": RuntimeError}
     assert story.read("value") == 2
@@ -378,31 +320,9 @@ def test_releasing_a_bounded_semaphore_too_often_raises_and_changes_nothing() ->
     assert story.does("a", "release", 2) == {"a": ValueError}
     assert story.read("describe") == "<DBoundedSemaphore count=1>"
     assert story.does("a", "release") == {"a": None}
-
-
-def test_a_bounded_semaphore_grants_a_released_permit_to_the_next_caller() -> None:
-    story = Story(BoundedSemaphore, 1)
-    story.does("a", "acquire")
-    story.does("b", "acquire")
-    assert story.does("a", "release") == {"a": None, "b": True}
-    assert story.end("b") == {}
-    assert story.read("describe") == "<DBoundedSemaphore count=1>"
-
-
-def test_releasing_a_dead_holders_permit_adds_none_to_a_bounded_semaphore() -> None:
-    story = Story(BoundedSemaphore, 1)
-    story.does("a", "acquire")
-    story.end("a")
-    assert story.does("other", "release") == {"other": ValueError}
-
-
-def test_the_end_of_a_ray_task_returns_its_permits() -> None:
-    story = Story(Semaphore, 2)
-    story.does("w:1@t1", "acquire")
-    story.does("w:1@t2", "acquire")
-    story.does("b", "acquire")
-    assert story.end("w", task="t1") == {"b": True}
-    assert story.read("describe") == "<DSemaphore count=0>"
+    story.does("dead", "acquire")
+    story.end("dead")
+    assert story.does("a", "release") == {"a": ValueError}
 
 
 def test_inspect_shows_the_holders_and_waiting_callers_of_a_semaphore() -> None:

@@ -14,53 +14,26 @@ from concoord_ray.runtime.methods import method_flags
 
 
 @pytest.mark.parametrize(
-    ("cls", "methods"),
+    ("flags", "of_counter", "of_semaphore", "of_lock"),
     [
-        (Counter, {"increment": MethodFlag.PLAIN, "decrement": MethodFlag.PLAIN, "getvalue": MethodFlag.READONLY}),
-        (
-            Semaphore,
-            {
-                "acquire": MethodFlag.PARKS | MethodFlag.TAKES,
-                "release": MethodFlag.GIVES_BACK,
-                "holding": MethodFlag.IN_CALLER,
-                "lost": MethodFlag.PARKS | MethodFlag.AWAITS_LOSS,
-                "extend": MethodFlag.PLAIN,
-                "resize": MethodFlag.PLAIN,
-                "value": MethodFlag.READONLY,
-                "locked": MethodFlag.READONLY,
-                "describe": MethodFlag.READONLY,
-                "inspect": MethodFlag.READONLY,
-            },
-        ),
-        (
-            Lock,
-            {
-                "acquire": MethodFlag.PARKS | MethodFlag.TAKES,
-                "acquire_fenced": MethodFlag.PARKS | MethodFlag.TAKES,
-                "release": MethodFlag.GIVES_BACK,
-                "locked": MethodFlag.READONLY,
-                "lost": MethodFlag.PARKS | MethodFlag.AWAITS_LOSS,
-                "extend": MethodFlag.PLAIN,
-                "extend_all": MethodFlag.PLAIN,
-                "force_release": MethodFlag.PLAIN,
-                "acquire_all": MethodFlag.PARKS | MethodFlag.TAKES,
-                "release_all": MethodFlag.GIVES_BACK,
-                "holding": MethodFlag.IN_CALLER,
-                "inspect": MethodFlag.READONLY,
-            },
-        ),
+        (MethodFlag.PLAIN, "increment decrement", "extend resize", "extend extend_all force_release"),
+        (MethodFlag.READONLY, "getvalue", "value locked describe inspect", "locked inspect"),
+        (MethodFlag.PARKS | MethodFlag.TAKES, "", "acquire", "acquire acquire_fenced acquire_all"),
+        (MethodFlag.GIVES_BACK, "", "release", "release release_all"),
+        (MethodFlag.IN_CALLER, "", "holding", "holding"),
+        (MethodFlag.PARKS | MethodFlag.AWAITS_LOSS, "", "lost", "lost"),
     ],
 )
-def test_each_method_has_its_flags(cls: type, methods: dict[str, MethodFlag]) -> None:
-    assert method_flags(cls) == methods
+def test_each_method_has_its_flags(flags: MethodFlag, of_counter: str, of_semaphore: str, of_lock: str) -> None:
+    for cls, names in ((Counter, of_counter), (Semaphore, of_semaphore), (Lock, of_lock)):
+        assert {name for name, each in method_flags(cls).items() if each == flags} == {*names.split()}
 
 
-@pytest.mark.parametrize(("ours", "theirs"), [(Semaphore.acquire, threading.Semaphore.acquire)])
-def test_a_semaphores_arguments_are_named_as_in_threading(ours: Any, theirs: Any) -> None:
+def test_a_semaphores_arguments_are_named_as_in_threading() -> None:
     def names(function: Any) -> list[tuple[str, Any]]:
         return [(p.name, p.default) for p in inspect.signature(function).parameters.values()]
 
-    assert names(ours)[: len(names(theirs))] == names(theirs)
+    assert names(Semaphore.acquire)[:3] == names(threading.Semaphore.acquire)
 
 
 def test_calling_a_lock_outside_of_an_ensemble_names_the_decorator() -> None:

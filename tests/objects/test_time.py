@@ -363,11 +363,10 @@ def test_a_bad_number_of_permits_changes_nothing(method: str) -> None:
     assert story.call("a", "available") == 2
 
 
-def test_the_end_of_a_limiters_block_needs_no_session(concoord_local: Any) -> None:
-    limiter = concoord.RateLimiter.remote(rate=1e-3, burst=2)
-    with limiter:
-        concoord_local.expire_session()
-    assert limiter.available() == 1
+def test_a_debt_too_large_ever_to_be_paid_lets_calls_wait() -> None:
+    story = Story(RateLimiter, 1e-300)
+    story.call("a", "charge", 2**53)
+    assert (story.call("a", "available"), story.does("a", "acquire"), story.waits_for(1e6)) == (0, {}, {})
 
 
 @pytest.mark.parametrize("arguments", [(0,), (float("nan"),), (float("inf"),), (1, 0)])

@@ -21,11 +21,7 @@ def test_a_counter_counts_up_and_down() -> None:
     story = Story(Counter, 10)
     assert [story.call("a", "increment"), story.call("b", "increment", 5)] == [11, 16]
     assert [story.call("a", "decrement"), story.call("b", "decrement", by=15)] == [15, 0]
-    assert story.read("getvalue") == 0
-
-
-def test_a_counter_starts_at_zero() -> None:
-    assert Story(Counter).read("getvalue") == 0
+    assert story.read("getvalue") == Story(Counter).read("getvalue") == 0
 
 
 @pytest.mark.parametrize("by", [0.5, 1.0, "x", None])
@@ -106,6 +102,9 @@ def test_a_function_alters_an_item_of_a_map_and_leaves_its_time_to_live() -> Non
     story.passes(9)
     assert story.call("x", "alter_and_get", "brief", abs) == 5
     story.passes(1)
+    assert story.call("x", "alter_and_get", "brief", repr) == "None"
+    story.call("x", "set_ttl", "brief", 0.001)
+    story.passes(0.002)  # It has expired, but is not removed yet.
     assert story.call("x", "alter_and_get", "brief", repr) == "None"
     story.passes(60)
     assert story.read("items") == [("new", 2), ("brief", "None")]

@@ -346,6 +346,16 @@ def test_a_postponed_item_goes_behind_the_others_and_the_last_rejection_ends_a_j
     assert story.read("dead_letters") == [DeadLetter("b", b.id, 1, ""), DeadLetter("a", a.id, 1, "no")]
 
 
+def test_a_delivery_in_a_snapshot_of_the_second_release_can_be_finished() -> None:
+    story = RestoredStory(WorkQueue)
+    _, item_id = story.call("p", "put_many", "ab")
+    _, delivery = story.call("c", "receive_many", 2)
+    del story.log.machines[0].objects.instances()[0][1]._receipts  # That release has not stored them.
+    story.log.decide()
+    story.log.machines.reverse()
+    assert (story.call("c", "state", item_id), story.call("c", "ack", delivery)) == ("in_flight", True)
+
+
 def test_a_log_of_the_second_rules_has_no_release_with_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
     story = Story(WorkQueue)

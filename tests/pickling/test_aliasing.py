@@ -8,7 +8,7 @@ import mmap
 import random
 import re
 import sys
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import MappingProxyType
@@ -128,6 +128,21 @@ def mapping() -> dict[str, Any]:
     return {"a": 1, "b": 2, "c": 3}
 
 
+def given(value: Any, name: str = "note") -> Any:
+    setattr(value, name, KeyError("why"))
+    return value
+
+
+class Shape:
+    """Chooses its class by its arguments, which pickle does not pass."""
+
+    def __new__(cls, size: int = 0) -> Any:
+        return super().__new__(cls if size else Dot)
+
+
+class Dot(Shape): ...
+
+
 def through_view(pair: Any) -> Any:
     pair[1][...] = 7
     return pair[0].tolist()
@@ -172,6 +187,11 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "a function that calls itself": (nested, lambda f: f(5)),
     "a method of a list": (viewed(list, lambda x: functools.partial(x.append, 1)), lambda p: (p[1](), p[0])),
     "a default factory": (viewed(list, lambda x: defaultdict(lambda: x)), lambda p: (p[1][1].append(2), p[0])),
+    "an attribute of a Counter": (lambda: given(Counter("aab")), lambda c: (c, c.note)),
+    "an attribute of a Random": (lambda: given(random.Random(1)), lambda r: (r.random(), r.note)),
+    "the cause of an error": (lambda: given(ValueError(1), "__cause__"), lambda e: (e, e.__cause__)),
+    "a class that __new__ would replace": (lambda: [Shape(1), Shape()], lambda p: [type(each).__name__ for each in p]),
+    "a vectorized function": (lambda: np.vectorize(abs, otypes=[int]), lambda f: f([-1])),
 }  # fmt: skip
 
 

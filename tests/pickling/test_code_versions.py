@@ -19,7 +19,7 @@ from concoord_ray.pickling.bytecode import bind
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION
 from concoord_ray.runtime.methods import readonly
-from tests.machine.log import Client, Log, calling, error, no_handles, refused, result
+from tests.machine.log import Client, Handle, Log, calling, error, no_handles, refused, result
 from tests.machine.restored import AlwaysRestoredLog, RestoredLog
 from tests.pickling.releases import Load
 
@@ -580,13 +580,25 @@ class Shop:
     assert client.call(shop, "sell") == (22, 2)
 
 
-def test_cache_info_warns_that_it_lacks_the_hits_of_earlier_calls(load: Load) -> None:
-    source = "import functools\none = functools.cache(lambda: 1)\n"
-    client = RestoredLog().open()
-    stats = client.create(load(f"{source}class Stats:\n    def size(self): return one.cache_info().currsize").Stats)
+def test_objects_share_the_results_for_plain_arguments_and_cache_info_warns_that_it_lacks_hits(load: Load) -> None:
+    source = """import concoord_ray, functools, struct
+runs = []
+run = functools.cache(lambda key: runs.append(1) or len(runs))
+class Stats:
+    def __init__(self, other=None): self.other = other
+    def call(self, key): return run(key or struct.Struct("i")), run.cache_info().currsize
+    @concoord_ray.readonly
+    def peek(self, key): return run(key)
+"""
+    client, cls = AlwaysRestoredLog().open(), load(source).Stats
+    one = client.create(cls)
+    two = client.create(cls, Handle(one))
     with pytest.warns(RuntimeWarning, match="counts no hits") as caught:
-        assert client.call(stats, "size") == 0
-    assert caught[0].lineno == 4
+        told = [client.call(each, "call", key) for key in ((1, "a"), range(1), None) for each in (one, two, one)]
+    assert told == [(1, 1), (1, 1), (1, 1), (2, 2), (3, 2), (2, 2), (4, 2), (5, 2), (6, 2)]  # No Struct is kept.
+    assert caught[0].lineno == 6
+    assert result(client.read(one, "peek", range(1))) == 2
+    assert refused(client.read(one, "peek", 9)) == "ProtocolViolation", "a miss has to be stored by a command"
 
 
 def test_a_cached_result_that_cannot_be_pickled_is_warned_of_and_not_kept(load: Load) -> None:

@@ -21,7 +21,7 @@ from concoord_ray import objects
 from concoord_ray.objects.values import Map
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling import opaque_values, values
-from concoord_ray.protocol.commands import Acknowledge, Delete
+from concoord_ray.protocol.commands import Acknowledge, Delete, Shape, StoredParameter
 from concoord_ray.store.groups import FIRST_SEARCH
 from tests.machine.log import Client, Handle, calling, error, result
 from tests.machine.restored import AlwaysRestoredLog
@@ -124,14 +124,6 @@ def test_a_priority_queue_opens_a_payload_only_on_a_tie(library: Any) -> None:
     assert queue.get_many(4) == [(1, thing(8)), (2, thing(6)), (2, thing(7)), (3, thing(9))]
 
 
-def test_a_priority_queue_remembers_that_it_has_opaque_values(client: Client) -> None:
-    queue = client.create(objects.PriorityQueue)
-    client.call(queue, "put", (1, opaque_values.make_opaque(Fraction(1, 2))))
-    assert vars(client.log.machines[0].objects[queue].instance)["_has_sealed"]  # As release 0.2.0 has stored it.
-    client.call(queue, "put", (1, 0))
-    assert client.call(queue, "get") == (1, 0)
-
-
 def test_the_value_of_a_ref_is_opaque_unless_it_is_a_key_too(library: Any) -> None:
     source, table = concoord.AtomicReference.remote(library.Thing(1)), concoord.Map.remote()
     ray.get(table.set.remote("a", source.get.remote()))
@@ -140,6 +132,29 @@ def test_the_value_of_a_ref_is_opaque_unless_it_is_a_key_too(library: Any) -> No
     both = source.get.remote()
     ray.get(table.set.remote(both, both))
     assert table[range(3)] == range(3)
+
+
+@pytest.mark.parametrize(
+    ("shape", "argument", "sent"),
+    [
+        (Shape.WHOLE, [1], "[1]"),
+        (Shape.WHOLE, [*range(1000)], "?"),
+        (Shape.EACH, (Job(1), 2), "[?, 2]"),
+        (Shape.EACH, range(2), "range(0, 2)"),
+        (Shape.VALUES, {1j: Job(1)}, "{1j: ?}"),
+        (Shape.VALUES, [[1j, Job(1)], "ab"], "[(1j, ?), 'ab']"),
+        (Shape.AFTER_FIRST, (Fraction(1), Job(1), Job(2)), "(Fraction(1, 1), ?, ?)"),
+        (Shape.EACH_AFTER_FIRST, [(1, Job(1)), [1, Fraction(1)]], "[(1, ?), [1, Fraction(1, 1)]]"),
+    ],
+)
+def test_only_what_is_merely_stored_is_made_opaque_however_it_is_passed(shape: Shape, argument: Any, sent: str) -> None:
+    stored, key, ref = [StoredParameter("value", 1, shape)], Job(0), values.Placeholder
+    (first, by_place, last), _ = opaque_values.make_arguments_opaque(stored, (key, argument, 9), {})
+    _, named = opaque_values.make_arguments_opaque(stored, (key,), {"value": argument})
+    of_key, by_ref = opaque_values.make_values_opaque(stored, (ref(0),), {"value": ref(1)}, [key, argument])
+    assert {repr(each).replace("<a pickled value>", "?") for each in (by_place, named["value"], by_ref)} == {sent}
+    assert (first, last, of_key) == (key, 9, key)
+    assert opaque_values.make_values_opaque(stored, (ref(0), ref(0)), {}, [argument]) == [argument]
 
 
 def test_an_idempotency_key_compares_the_values(library: Any) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pickle
+import sys
+from collections import OrderedDict, deque
 from datetime import date
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +13,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from concoord_ray.pickling import comparing
 from tests.machine.test_reply_digests import Model, faults
 
 
@@ -40,6 +43,11 @@ def clique(last: int) -> list[Any]:
         [clique(last) for last in (1, 2)],
         ({"a": 1, "b": 2}, {"a": 2, "b": 1}),
         ({(1,): 1, None: 2}, {(1,): 2, None: 1}),
+        (OrderedDict(a=1, b=2), OrderedDict(b=2, a=1)),
+        (OrderedDict(a=1), OrderedDict(a=2)),
+        ([{1: 1, "a": 1}], [{1: 1, "a": 2}]),
+        (deque([1, 2]), deque([2, 1])),
+        ({(1,), None}, {(2,), None}),
         (SimpleNamespace(_a=1), SimpleNamespace(_a=2)),
         (np.arange(3), np.arange(1, 4)),
         [{"table": pd.DataFrame({"a": [n], "b": ["x"], "c": [0.5]})} for n in (1, 2)],
@@ -54,16 +62,51 @@ def test_another_answer_is_a_fault(answered: Any, replayed: Any) -> None:
     ("answered", "replayed"),
     [
         ([(1, 2)] * 2, [(1, 2), pickle.loads(pickle.dumps((1, 2)))]),
-        (set([0, 8]), set([8, 0])),  # noqa: C405
+        *((wrap(set([0, 8])), wrap(set([8, 0]))) for wrap in (set, lambda s: [[s]], lambda s: [{"a": s}])),  # noqa: C405
         (dict.fromkeys(range(500)), dict.fromkeys(reversed(range(500)))),
         ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
+        ([{"a": 1, "b": 2}], [{"b": 2, "a": 1}]),
         ({(1,): 1, None: 2}, {None: 2, (1,): 1}),
         (np.eye(2), np.asfortranarray(np.eye(2))),
         (np.dtype(np.longlong), pickle.loads(pickle.dumps(np.dtype(np.longlong)))),
         (set(clique(1)), set(clique(1))),
         (NotImplemented, NotImplemented),  # The object itself, whose state differs.
     ],
-    ids=["shared", "set", "dict", "flat dict", "other keys", "array", "dtype", "cycles", "handle"],
+    ids=lambda each: type(each).__name__,
 )
 def test_an_equal_answer_is_no_fault(answered: Any, replayed: Any) -> None:
     assert faults(answered, replayed) == []
+
+
+def hashed(value: Any, seed: int = 0) -> bytes:
+    return comparing.ResultHasher(seed, ()).hashed(value)
+
+
+@pytest.mark.parametrize(("size", "seeds"), [(4, 6), (5, 3), (8, 3), (9, 2)])
+def test_seeds_share_out_the_objects_of_a_long_list_and_all_see_its_plain_rows(
+    monkeypatch: pytest.MonkeyPatch, size: int, seeds: int
+) -> None:
+    monkeypatch.setattr(comparing, "_RESULT_ITEMS", 4)
+    objects, plain = [lambda n: Model(n=n), lambda n: [{1: n}]], [str, lambda n: [n], lambda n: {"n": n}]
+    rows: dict[Any, int] = dict.fromkeys(objects, seeds) | dict.fromkeys(plain, 6)
+    for row, expected in rows.items():
+        same, *changed = ([row(at == place) for at in range(size)] for place in range(-1, size))
+        assert {sum(hashed(each, seed) != hashed(same, seed) for seed in range(6)) for each in changed} == {expected}
+
+
+def test_only_so_many_levels_and_unordered_entries_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(comparing, "_RESULT_DEPTH", 2)
+    monkeypatch.setattr(comparing, "_RESULT_ENTRIES", 1)
+    counted = [({"a": {n}}, {n + 0.5}, {n, 9}) for n in (1, 2)]
+    ignored = [({"a": {"b": {n}}}, {n + 0.5, 9.5}) for n in (1, 2)]
+    assert all(hashed(one) != hashed(other) for one, other in zip(*counted, strict=True))
+    assert all(hashed(one) == hashed(other) for one, other in zip(*ignored, strict=True))
+
+
+def test_a_digest_names_the_versions_that_it_depends_on() -> None:
+    hasher = comparing.ResultHasher(0, ())
+    hasher.hashed([date.min, Model(), pd.DataFrame({"a": [1]}), np.random.SeedSequence(1)])
+    assert hasher.versions.items() >= {
+        *(("python", str(sys.version_info.minor)), ("tests", "")),
+        *(("pandas major", pd.__version__.split(".")[0]), ("numpy", np.__version__)),
+    }
