@@ -294,6 +294,7 @@ def test_a_constructor_that_raises_fails_its_call_and_leaves_no_object(log: Judg
     workers = family(client, Picky)
     assert isinstance(error(client.ask(of_key(workers, 0, "add"))), ZeroDivisionError)
     assert [(each.method, each.kind) for each in log.applied.raised] == [("Picky.__init__", FaultKind.CONSTRUCTOR)]
+    assert log.applied.raised[0].is_missing_code, "so that a later start tries the replay again"
     assert (names(log), ask(client, workers, 2, "add")) == (["all"], 4)
 
 

@@ -35,9 +35,7 @@ def test_a_report_has_the_uses_of_all_sessions_or_of_one(log: Log, client: Clien
         each.call(each.create(Lock), "acquire")
     report: Any = partial(all_uses, lambda command: result(log.look(command)))
     own = report(ListUses(9, other.session), decode_session_uses)
-    assert [[use.object_id for use in each.used] for each in (report(ListUses(9), decode_uses), own)] == [
-        [1, 2, 3],
-        [2, 3],
-    ]
+    whole = report(ListUses(9), decode_uses)
+    assert [[use.object_id for use in each.used] for each in (whole, own)] == [[1, 2, 3], [2, 3]]
     assert decode_session_uses(result(client.ask(EndSession(other.session, 9)))) == own
     assert refused(log.look(ListUses(9, other.session))) == "ConfigurationError"

@@ -381,6 +381,8 @@ def test_the_fixed_class_gets_the_calls_from_its_own_fault_on(log: JudgedLog, cl
     log.replay_with_fault(first, slot, FaultKind.OTHER, None, later)
     client.upgrade(bad, Fixed)
     assert (client.call(bad, "add", 0), log.quarantined()) == (201, {first})
+    client.ask(Resume(first))
+    assert (client.call(first, "add", 0), log.machines[0].state.quarantines.incidents) == (1, {})
 
 
 @pytest.mark.parametrize(

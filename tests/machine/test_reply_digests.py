@@ -114,6 +114,7 @@ def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> 
     for slot in slots:
         machine.apply_batch(slot, Batch(0, 0, (client.entry(calling(oracle, "ask")),)))
     applied = machine.take_applied()
+    assert applied.replied[0].by_object == {oracle: 0x49662D3D}, "later releases check logs with such digests"
     machine.check_replies(applied.replied[1])
     assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
 
@@ -124,7 +125,7 @@ def test_a_read_that_fills_a_cache_goes_through_the_log(monkeypatch: pytest.Monk
         @readonly
         @lru_cache  # noqa: B019
         def make(self, is_storable: bool) -> Any:
-            return [self] if is_storable else (each for each in ())
+            return [self] if is_storable else (each for each in "a")
 
         @readonly
         def use(self, is_storable: bool = True) -> bool:

@@ -27,7 +27,7 @@ def compare(log: Log, rules_version: int = RULES_VERSION) -> list[Any]:
 
 def test_each_object_of_a_users_class_is_compared_a_second_after_its_code_has_run(log: Log, client: Client) -> None:
     client.call(client.create(Counter), "increment")
-    assert log.applied.compare_at_ns is None
+    assert not log.applied.compare_at_ns
     one, due_ns = client.create(Worker, name="one"), log.time_ns + SECOND_NS
     client.call(one, "add_later", 0.5)
     log.pass_time(0.5)

@@ -212,6 +212,7 @@ def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> No
     ("passed_ns", "wall_passed_ns", "after"),
     [
         (1, 1, (1, 1, 4, {1: 1, 2: 3})),
+        (4, 9, (4, 9, 1, {1: 1, 2: 3})),
         (9, 5, (9, 5, 0, {1: 1, 2: 3})),
         (6, 9, (6, 9, 0, {2: 2})),
         (-9, 9, (0, 9, 5, {1: 1, 2: 3})),

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.client.pagination import list_all
-from concoord_ray.objects import Barrier, Counter, Event, Map, Queue, Semaphore
+from concoord_ray.objects import Barrier, Counter, Event, Map, Queue
 from concoord_ray.objects.locks import Lock
+from concoord_ray.objects.semaphores import Semaphore
 from concoord_ray.protocol.commands import RULES_0_2, Acknowledge, ListObjects
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL
 from tests.machine.log import Client, Handle, Log, calling, creation, error, result
@@ -61,12 +62,16 @@ def test_bad_arguments_are_refused_before_any_key_is_called(client: Client, cls:
 
 
 def test_an_object_goes_when_it_is_like_a_new_one_of_its_own_time_unless_it_was_given_settings(client: Client) -> None:
+    class Later(Semaphore):
+        def _is_as_new(self, new: Any) -> bool:
+            return super()._is_as_new(new)
+
     semaphores = family(client, Semaphore, 1, idle_ttl_s=800)
     for key in range(3):
         ask(client, semaphores, key, "acquire")
     for value in (2, 3):
         client.call(semaphores, CONFIGURE, value)
-    client.upgrade(semaphores, Semaphore, force=True)
+    client.upgrade(semaphores, Later)
     record = client.log.machines[1].objects[semaphores]
     assert record.info.given == {"value": "3", "holders_only": "False", IDLE_TTL: "800"}
     assert record.instance.idle_ttl_s == 800

@@ -89,6 +89,7 @@ def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeyp
         return page
 
     assert [int(name) for _, name in list_all(read_page, ListObjects())] == [0, 1, 2, 4, 8, 12, 16]
+    assert len(log.machines[0].objects._ids) < 2 * len(ids) + 5, "the ids of deleted objects do not pile up"
 
 
 def test_a_page_ends_with_the_name_that_fills_it(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,15 +317,11 @@ def test_reads_cannot_acquire_or_release(method: str, state: str, log: Log, clie
     assert len(held) == (2 if state == "taken" else 0)
 
 
-def test_only_readonly_methods_can_be_read(log: Log, client: Client) -> None:
+def test_only_readonly_methods_that_exist_can_be_read(log: Log, client: Client) -> None:
     counter = client.create(Counter)
     assert refused(client.read(counter, "increment")) == "ProtocolViolation"
     assert result(client.read(counter, "getvalue")) == 0
     assert refused(log.look(Delete(counter))) == "ProtocolViolation"
-
-
-def test_reads_of_missing_objects_or_methods_fail(client: Client) -> None:
-    counter = client.create(Counter)
     assert refused(client.read(77, "getvalue")) == "NoSuchObject"
     assert type(error(client.read(counter, "nope"))) is AttributeError
 
