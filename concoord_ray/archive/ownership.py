@@ -110,7 +110,7 @@ class Reason(str, enum.Enum):
     HOLDERS = "holders"
 
 
-class Ending(enum.Enum):
+class EndReason(enum.Enum):
     """The reason why a cluster ends its run, or refuses to begin one."""
 
     SHUTDOWN = enum.auto()
@@ -317,7 +317,7 @@ class Release(msgspec.Struct, frozen=True):
 class End(msgspec.Struct, frozen=True):
     """Remove the cluster's run, and tell its clients. A cluster without a run refuses to begin one."""
 
-    why: Ending = Ending.SHUTDOWN
+    why: EndReason = EndReason.SHUTDOWN
 
 
 Step = Wait | Begin | Follow | AskForHandOver | WithdrawRequest | ClaimAfter | Release | End
@@ -492,19 +492,19 @@ def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
     is_vacant = number == record.after_manifest or (last is not None and last.owner.run_id == record.deposed)
     if is_vacant and _may_own(record, seen):
         return ClaimAfter(number)
-    return End(Ending.RECOVERY_FAILED) if record.desired is DesiredState.RECOVER else _as_client(record)
+    return End(EndReason.RECOVERY_FAILED) if record.desired is DesiredState.RECOVER else _as_client(record)
 
 
 def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
     if seen.is_drained:
-        return End(Ending.DRAINED)
+        return End(EndReason.DRAINED)
     last = seen.last
     if last is not None and last.kind is ManifestKind.RELEASE:
         if _is_reserved(record, seen, last):
             return Wait(Reason.SUCCESSOR)
     elif last is not None and last.owner.run_id != record.deposed:
         if seen.owner_answers:
-            return End(Ending.OTHER_OWNER)
+            return End(EndReason.OTHER_OWNER)
         if not seen.is_silent:
             return Wait(Reason.SILENCE)
     return Begin(OwnershipState.CLAIMING, "", Secret.NEW, last.owner.generation if last else 0, source=Source.RECOVERY)
@@ -519,7 +519,7 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     if record.desired is DesiredState.LEAVE:
         return End()
     if not _may_own(record, seen):
-        return Wait(Reason.VACANCY) if run or record.desired is DesiredState.CALL else End(Ending.DRAINED)
+        return Wait(Reason.VACANCY) if run or record.desired is DesiredState.CALL else End(EndReason.DRAINED)
     if run is None and not is_released and seen.has_disks:
         generation = last.owner.generation if last else 0
         return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, generation, source=Source.DISKS)
@@ -545,7 +545,7 @@ def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
         if not seen.owner_answers:
             return Wait(Reason.SILENCE)
         if not seen.can_call_owner:
-            return AskForHandOver() if asks else End(Ending.OTHER_OWNER)
+            return AskForHandOver() if asks else End(EndReason.OTHER_OWNER)
         return Begin(state, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
     if step := _following(record, owner.run_id, last.members):
         return step

@@ -32,7 +32,7 @@ from concoord_ray.archive.ownership import (
     ClaimAfter,
     DesiredState,
     End,
-    Ending,
+    EndReason,
     Follow,
     OwnershipRecord,
     Reason,
@@ -151,7 +151,7 @@ def _await_begin(
         step, is_late = next_step(record, seen), time.monotonic() > until_s
         if isinstance(step, Begin):
             return step, seen
-        if step == End(Ending.DRAINED) or (isinstance(step, Wait) and is_late):
+        if step == End(EndReason.DRAINED) or (isinstance(step, Wait) and is_late):
             why = seen.explain(step.reason if isinstance(step, Wait) else Reason.VACANCY, record.desired)
             advice = " If it is to stay, add a node, or call 'concoord drain --undo'." if seen.is_drained else ""
             raise ConfigurationError(f"{observer.name!r} cannot start. {why}{advice}")
@@ -459,14 +459,14 @@ class Controller:
 
     def _end(self, run: Run, step: End, seen: Observation) -> None:
         assert run.ownership is not None
-        if step.why is Ending.RECOVERY_FAILED:
+        if step.why is EndReason.RECOVERY_FAILED:
             members.destroy(run.plan)
             raise claiming.ClaimLost(
                 f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
                 f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
                 f"source= and force=True."
             )
-        if step.why is Ending.OTHER_OWNER:
+        if step.why is EndReason.OTHER_OWNER:
             logger.warning("%s", _refusal(self._observer, seen))
         if gcs.change_ownership(run, ownership.after(run.ownership, step)):
             members.destroy(run.plan)

@@ -455,7 +455,7 @@ class Quarantines:
         unreadable = {each for each, case in self._state.cases.items() if case.fault.kind is FaultKind.UNPICKLING}
         temporary = self._new_temporary(incident.snapshot, unreadable - component.keys())
         in_force = list(self._still_in_force(key, component))
-        replay = _Replay(temporary, incident.batches, in_force, component)
+        replay = _IncidentReplay(temporary, incident.batches, in_force, component)
         if upgrade is None:
             replay.run()
         else:
@@ -481,7 +481,7 @@ class Quarantines:
                 yield replace(fault, objects=others)
 
 
-class _Replay:
+class _IncidentReplay:
     """Executes the slots of an ``Incident`` in a temporary state machine, this time with one component's kept calls.
 
     The real state machine has gone on without those calls, so the two meet again only at the resume::

@@ -95,7 +95,7 @@ async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     replies.send([(CLIENT, answer(1))])
     assert CLIENT in service._crowded
     peers.opened(new)
-    peers.closed(old, None)
+    peers.closed(old)
     replies.send([(CLIENT, answer(2))])
     assert new.sent[1:] == [answer(2)]
     assert not service._crowded
