@@ -215,8 +215,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             tickets.offer(plan.name, options.objectname if found is None else found.object_name)
             with _watch(terminal, tickets, log, ending):
                 member = f"A spare {role}" if terminal.is_standing_by else f"{role} {terminal.index}"
-                say(f"{member} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
-                reason = ending.wait()
+                reason = ending.wait(f"{member} of {plan.name} is ready, at {tickets.address}. Ctrl-C leaves.")
     if reason:
         raise ConcoordError(reason)
     return 0
@@ -482,9 +481,10 @@ class _Ending:
         """Make ``wait`` return ``reason``."""
         self._reasons.put(reason)
 
-    def wait(self) -> str:
-        """Block until a signal arrives or ``end`` is called. Return the reason given to ``end``, or "" for a signal."""
-        self._is_waiting = True
+    def wait(self, prompt: str) -> str:
+        """Print ``prompt``, and block. Return the reason that ``end`` is given, or "" if a signal comes first."""
+        self._is_waiting = True  # First, since a script may answer the prompt at once.
+        say(prompt)
         reason = self._reasons.get()
         self._is_waiting = False
         return reason

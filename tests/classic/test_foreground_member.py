@@ -195,3 +195,9 @@ def test_start_ray_demands_a_private_token_and_uses_a_private_directory(
     command.write_text("#!/bin/sh\necho one\necho why\nexit 3\n")
     with pytest.raises(ConfigurationError, match="none can be started: why"):
         foreground_member.start_ray()
+
+
+def test_ctrl_c_is_an_orderly_end_as_soon_as_the_prompt_offers_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    ending = foreground_member._Ending()
+    monkeypatch.setattr(foreground_member, "say", lambda _: ending._hear(signal.SIGINT, None))
+    assert ending.wait("Ctrl-C leaves.") == ""
