@@ -65,6 +65,7 @@ from concoord_ray.pickling.code_versions import (
     pin,
     read_again,
     replicable,
+    required_packages,
     version_of,
 )
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
@@ -314,6 +315,7 @@ def _encoded_class(cls: type) -> _EncodedClass:
         else:
             class_id = hashlib.blake2b(encoded + encode_message(methods), digest_size=16).digest()
         if not cls.__module__.startswith(_OURS):
+            _warn_of_settings(cls)
             about = About(
                 class_id, _location(cls), method_help(cls, methods), cls.__module__, _source_digest(cls), PYTHON[1]
             )
@@ -461,7 +463,28 @@ def _warn(text: str, category: type[Warning]) -> None:
 
 
 class LibraryMismatch(UserWarning):
-    """A replicated class uses a library that the members lack, or whose version there differs from this process's."""
+    """A replicated class uses a library that the members lack, or that has another version or other settings there."""
+
+
+#: The settings of a process that change what a library computes, each with a test for its default.
+_SETTINGS: dict[str, Callable[[Any], bool]] = {
+    "decimal.getcontext": lambda context: (context.prec, context.rounding) == (28, "ROUND_HALF_EVEN"),
+    "calendar.firstweekday": lambda day: day == 0,
+    "numpy.geterr": lambda actions: "raise" not in actions.values(),
+    "sklearn.get_config": lambda config: config.get("transform_output", "default") == "default",
+    "torch.get_default_dtype": lambda dtype: str(dtype) == "torch.float32",
+}
+
+
+def _warn_of_settings(cls: type) -> None:
+    for setting, is_default in _SETTINGS.items():
+        library, getter = setting.split(".")
+        if (get := found_at(library, getter)) and not is_default(get()) and library in required_packages(cls):
+            text = (
+                f"{cls.__name__} ({_location(cls)}) runs with the default of {setting}(), which this process has "
+                f"changed. Give its methods that setting in a with block, or as an argument such as dtype=."
+            )
+            _warn(text, LibraryMismatch)
 
 
 #: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.

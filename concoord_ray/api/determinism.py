@@ -5,10 +5,9 @@ this, and it shows only later, on another machine, as a divergence. So ``check``
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets, Ray, and strings that contain memory
-addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, changes of globals
-and of a library's settings.
-Printing and logging are allowed, since they change no state. So are the time and random numbers, which the executor
-takes from the log (``executor.sandbox``).
+addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, the identity of a NaN,
+and changes of globals or of a library's settings. Printing and logging are allowed, since they change no state. So are
+the time and random numbers, which the executor takes from the log (``executor.sandbox``).
 
 A false alarm is worse than a miss, because replicas also detect divergence by comparing their states
 (``pickling.digest``). So the check resolves names (globals, imports, and attributes of modules, classes and ``self``),
@@ -19,12 +18,12 @@ that run in the caller's process, nor installed packages other than the class's 
 from __future__ import annotations
 
 import builtins
-import decimal
 import dis
 import functools
 import inspect
 import itertools
 import logging
+import math
 import os
 import re
 import sys
@@ -60,7 +59,7 @@ _LAZY = ("concoord_ray", "concurrent.futures")
 #: Functions for which the order of their argument does not matter.
 _ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
 #: Functions that print or log a message.
-_WRITERS = frozenset({"print", "debug", "info", "warning", "error", "exception", "critical", "log"})
+_WRITERS = frozenset({"print", "debug", "info", "warn", "warning", "error", "exception", "critical", "log"})
 #: How libraries name a function that changes the whole process, such as ``seterr``, ``set_option`` or ``manual_seed``.
 _SETTER = re.compile(r"set(?!attr|item)|(use|enable|disable)(_|$)|(.*_)?seed$")
 
@@ -162,8 +161,8 @@ _SHARED = Rule("changes something outside of its object", "keep it in an attribu
 _SETTING = Rule("changes a setting of its process, which later calls and snapshots do not keep",
                 "use it in a with block in each method that needs it, as in 'with decimal.localcontext()'; for random "
                 "numbers, keep a seeded generator in an attribute", is_sure=False)
-_DECIMALS = Rule("computes with the default context of decimal, and not with the one that this process has set",
-                 "put 'with decimal.localcontext(...)' around the computation", is_sure=False)
+_IDENTITY = Rule("compares a number or a string by its identity, which arguments and snapshots do not keep",
+                 "write ==, or math.isnan(...) for a NaN", is_sure=False)
 _ALIAS = Rule("lets an object share its attributes with a dict, which a snapshot would turn into two copies",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
 _ORDER = Rule("depends on the order of a set, which differs between replicas",
@@ -410,10 +409,21 @@ class _Function:
             stack[-1], stack[other] = stack[other], top
         elif op.startswith("ROT"):
             stack[-4:] = [_BLANK] * 4
-        elif op == "GET_ITER" and self._is_loop():
-            self._order(top)
         elif op in ("STORE_FAST", "STORE_DEREF") and self._stores[name] == 1:
             self._known[name] = top
+        else:
+            self._check(op, name)
+        return None
+
+    def _check(self, op: str, name: Any) -> None:
+        """Report an instruction that breaks a rule without calling anything."""
+        stack, top = self._stack, self._stack[-1]
+        if op == "GET_ITER" and self._is_loop():
+            self._order(top)
+        elif op == "IS_OP" and type(top.obj) in (float, str, bytes):
+            self._note(f"... is {top.name or repr(top.obj)}", _IDENTITY)
+        elif op == "CONTAINS_OP" and type(stack[-2].obj) is float and math.isnan(stack[-2].obj):
+            self._note(f"{stack[-2].name} in ...", _IDENTITY)
         elif op == "GET_AWAITABLE" and top.cls is not CoroutineType:
             self._note("await", _AWAITS)
         elif op == "STORE_GLOBAL":
@@ -428,14 +438,11 @@ class _Function:
         elif op == "STORE_ATTR" and top.cls is not None and stack[-2].attribute != f"{top.cls.__qualname__}.{name}":
             attribute = f"{top.cls.__qualname__}.{name}"
             self._scan.are_sets[attribute] = stack[-2].is_set and self._scan.are_sets.get(attribute, True)
-        return None
 
     def _use(self, name: str, obj: Any, cls: type | None = None, *, is_imported: bool = False) -> _Value:
         """Return the ``_Value`` for a name. If ``obj`` is a function, assume that it is called, and check it too."""
         if obj is os.environ and (rule := _bans(len(sys.modules))[id(obj)][0]):
             self._note("os.environ", rule)
-        elif obj is decimal.Decimal and ((now := decimal.getcontext()).prec, now.rounding) != (28, "ROUND_HALF_EVEN"):
-            self._note("Decimal", _DECIMALS)
         elif _is_code(obj):
             self._scan.read(obj, cls)
         is_global = isinstance(obj, classmethod) or (cls is None and getattr(obj, "__module__", "") != "logging")
@@ -488,7 +495,7 @@ class _Function:
             return callee
         elif callee.is_of_library and callee.name.startswith("get") and at == len(self._stack) - 1:
             return _Value(f"{callee.name}()", is_of_library=True)
-        elif callee.is_of_library and _SETTER.match(callee.name) and self._is_for_later_calls(callee.name):
+        elif callee.is_of_library and self._changes_setting(callee, self._stack[at + 1 :]):
             self._note(f"{callee.name}()", _SETTING)
         if not isinstance(obj, type):  # Awaiting a user's coroutine is allowed: its own code is checked instead.
             is_read = any(inspect.iscoroutinefunction(each) and self._scan.is_users(each) for each in functions(obj))
@@ -498,11 +505,17 @@ class _Function:
         is_known = str(obj.__module__).partition(".")[0] in sys.stdlib_module_names
         return _Value(cls=obj) if is_known or static(obj.__mro__, "__new__")[0] is object else _BLANK
 
-    def _is_for_later_calls(self, setter: str) -> bool:
-        """Return whether the current call is a statement. A seed in a method that goes on is meant for that method."""
-        rest = [step.opname for step in self._steps[self._at + 1 :]]
-        is_used = "seed" in setter and self._code.co_name != "__init__" and any(op.startswith("CALL") for op in rest)
-        return rest[:1] == ["POP_TOP"] and not is_used
+    def _changes_setting(self, callee: _Value, args: list[_Value]) -> bool:
+        """Return whether the current call of a library's function changes the process for later calls.
+
+        Such a call is a statement. Its name may say so; or a constructor gives it only constants, so that it cannot
+        change the object. A seed in a method that goes on is meant for that method.
+        """
+        rest, is_constructor = [step.opname for step in self._steps[self._at + 1 :]], self._code.co_name == "__init__"
+        is_used = "seed" in callee.name and not is_constructor and any(op.startswith("CALL") for op in rest)
+        has_constants = bool(args) and all(type(each.obj) in (str, int, float, bool, tuple) for each in args)
+        is_setter = _SETTER.match(callee.name) or (is_constructor and has_constants and callee.name not in _WRITERS)
+        return rest[:1] == ["POP_TOP"] and bool(is_setter) and not is_used
 
     def _is_loop(self) -> bool:
         """Return whether the current GET_ITER instruction starts a ``for`` loop, or a list or dict comprehension."""

@@ -153,7 +153,7 @@ def differing_libraries(plan: Plan, cls: type) -> list[str]:
     """Return a message for each library used by ``cls`` that is missing on the members or has another version there."""
     if is_inheritable(plan):
         return []
-    versions = versions_of(required_packages(cls))
+    versions = versions_of(required_packages(cls) - sys.stdlib_module_names)
     here = {module: version for module, version in versions.items() if version is not None}
     there = _ask(plan, "versions_of", sorted(here)) if here else {}
     return [

@@ -502,13 +502,13 @@ class _Graph:
 
 
 def required_packages(cls: type) -> set[str]:
-    """Return the top-level packages that replicas must import to run a class, except Python's own and this one."""
+    """Return the top-level packages that replicas must import to run a class, except this one."""
     modules = {cls.__module__}
     if goes_by_value(cls):
         graph = _Graph(cls)
         functions = (vertex for vertex in graph.vertices if type(vertex) is FunctionType)
         modules = graph.installed.union(*(imported_by(function.__code__) for function in functions))
-    return {module.partition(".")[0] for module in modules} - {*sys.stdlib_module_names, _OURS, ""}
+    return {module.partition(".")[0] for module in modules} - {_OURS, ""}
 
 
 def where_used(cls: type, thing: Any) -> str:

@@ -11,6 +11,7 @@ import calendar
 import collections
 import concurrent.futures
 import contextlib
+import csv
 import dataclasses
 import datetime
 import decimal
@@ -366,6 +367,9 @@ IDS = itertools.count()
         ("decimal.setcontext(self.context)", "setcontext()"),
         ("np.seterr(all='raise')", "seterr()"),
         ("random.seed(1)", "seed()"),
+        ("return self.last is np.nan", "... is nan"),
+        ("return math.nan not in self.values", "nan in ..."),
+        ("return self.last is None or math.pi in self.values or 'a' in self.values", None),
         ("self.__dict__ = self", "__dict__ = ..."),
         ("random.seed(1); self.n = random.random()", None),
         ("with decimal.localcontext() as context: context.prec = 3", None),
@@ -379,10 +383,27 @@ def test_what_would_not_last_until_the_next_call_is_warned_of(code: str, what: s
     assert found(made["act"]) == ([(what, False)] if what else [])
 
 
-def test_a_decimal_context_that_only_the_caller_has_is_warned_of() -> None:
-    with decimal.localcontext() as context:
-        context.prec = 5
-        assert found(lambda self: decimal.Decimal(1) / 3) == [("Decimal", False)]
+def test_a_constructor_that_gives_a_library_only_constants_changes_its_settings() -> None:
+    class Reader:
+        def __init__(self, rows: list[int]) -> None:
+            csv.register_dialect("pipes", delimiter="|")
+            heapq.heappush(rows, round(1.5))
+            print("ready")
+
+    assert [each.what for each in findings(Reader)] == ["register_dialect()"]
+
+
+def test_a_setting_that_only_the_caller_has_is_warned_of_if_the_class_uses_that_library() -> None:
+    @concoord.replicated
+    class Third:
+        @concoord.readonly
+        def get(self) -> decimal.Decimal:
+            return decimal.Decimal(1) / 3
+
+    settings = decimal.localcontext(decimal.Context(prec=5))
+    with concoord.testing.local(), settings, np.errstate(all="raise"), pytest.warns(concoord.LibraryMismatch) as caught:
+        Third.remote()  # type: ignore[attr-defined]
+    assert [("decimal.getcontext()" in str(each.message), each.filename) for each in caught] == [(True, __file__)]
 
 
 def test_nothing_is_found_in_the_use_of_the_standard_library() -> None:

@@ -688,5 +688,5 @@ def test_the_packages_that_a_class_requires_are_found_through_its_helpers_and_im
 
             return helper(), pd, sys.argv
 
-    assert required_packages(Model) == {"msgspec", "pandas", "pytest"}
+    assert required_packages(Model) == {"builtins", "msgspec", "pandas", "pytest", "sys"}
     assert required_packages(msgspec.Struct) == {"msgspec"}
