@@ -66,7 +66,8 @@ from concoord_ray.handover.controller import Controller, recovery_run, wake_cont
 from concoord_ray.handover.driver_exit import watch_exit
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Reinstate, Resume, decode_outline
+from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Reinstate, Resume
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.families import home_of, split_name
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import decode_outline
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 
 #: A clock that has jumped away and back within this time was wrong meanwhile. One that stays for longer counts as a

@@ -17,7 +17,7 @@ from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER, Learner
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import decode_outline
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 
 #: The time between manifests while the log grows, and before a request that has failed is repeated.

@@ -152,6 +152,8 @@ class Client:
         #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._is_awake = False
+        #: Whether a call has begun. Until then, the steps in ``_inbox`` only set the client up.
+        self._has_called = False
         #: The finalizers that may still run, and those that are due. The set keeps each ``Finalizer`` alive, because a
         #: weak reference that has been freed itself never calls its callback.
         self.finalizers: set[Finalizer] = set()
@@ -204,6 +206,7 @@ class Client:
 
     def begin(self, call: PendingCall) -> None:
         """Start a call, without waiting. It always ends, at the latest when the client is closed."""
+        self._has_called = True
         if len(self._inbox) % _BURST_CALLS == _BURST_CALLS - 1:
             time.sleep(0)  # Else the loop's thread waits for the interpreter lock for 5 ms.
         if self.is_closed:
@@ -237,7 +240,7 @@ class Client:
         This does not wait on an event loop. Nor does it wait while an earlier call is unanswered, so only the first
         call of a burst waits.
         """
-        if self._inbox or self.tracker.newest is not None or asyncio._get_running_loop() is not None:
+        if (self._inbox and self._has_called) or self.tracker.newest is not None or asyncio._get_running_loop():
             self.begin(call)
             return False
         until_s = time.monotonic() + wait_s

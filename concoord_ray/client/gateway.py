@@ -22,10 +22,10 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 from typing_extensions import override
 
 from concoord_ray.client.calls import PendingCall, for_reader, has_handles, portable
@@ -66,8 +66,7 @@ _ORPHANED = (
 )
 
 
-@dataclass(slots=True)
-class _Mailbox:
+class _Mailbox(msgspec.Struct):
     """Holds one call's result for the ``collect`` task that returns it. The task or the result may arrive first."""
 
     #: When the mailbox was created, or its client was last seen connected.
@@ -76,7 +75,7 @@ class _Mailbox:
     result: Result | None = None
     #: An ObjectRef that keeps the unnamed objects in the result alive.
     token: object = None
-    is_ready: asyncio.Event = field(default_factory=asyncio.Event)
+    is_ready: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
     #: Set when the mailbox is discarded. It exists only while a ``post`` waits for that.
     is_discarded: asyncio.Event | None = None
 

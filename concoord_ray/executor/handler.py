@@ -15,7 +15,8 @@ from concoord_ray.machine.quarantine_modes import is_frozen
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultRecord, decode_batch
+from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultRecord
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,

@@ -47,10 +47,10 @@ from concoord_ray.protocol.commands import (
     Quarantine,
     Resume,
     Upgrade,
-    decode_command,
     encode_message,
     has_raised,
 )
+from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.families import split_name

@@ -75,10 +75,8 @@ from concoord_ray.protocol.commands import (
     Resume,
     SetLease,
     Upgrade,
-    decode_batch,
-    decode_command,
-    decode_large_command,
 )
+from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor

@@ -9,7 +9,8 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+
+import msgspec
 
 from concoord_ray.config import LARGEST_FRAME_BYTES
 from concoord_ray.errors import FrameTooLarge, ProtocolViolation
@@ -27,8 +28,7 @@ pack_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
 
 
-@dataclass(frozen=True, slots=True)
-class Attached:
+class Attached(msgspec.Struct, frozen=True):
     """A payload in two parts: an encoded message in which one large value was left empty, and that value.
 
     The value is sent from the bytes object that the sender already has, and arrives as a bytes object of its own. So

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.commands import Batch, FaultRecord, ReplyDigests, decode_outline, encode_message
+from concoord_ray.protocol.commands import Batch, FaultRecord, ReplyDigests, encode_message
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import header
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -248,8 +247,7 @@ class Moved(msgspec.Struct, frozen=True, array_like=True, tag=48, tag_field="typ
     registries: tuple[tuple[Member, Address], ...]
 
 
-@dataclass(slots=True)
-class _PushPeriod:
+class _PushPeriod(msgspec.Struct):
     """A period in which a registry has pushed its directory without a gap."""
 
     since_s: float

@@ -15,10 +15,10 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, Protocol
 
+import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
@@ -507,8 +507,7 @@ class _LargeMessage(NamedTuple):
         return ((self.kind, self.ballot, slot) for slot in range(self.first, self.last + 1))
 
 
-@dataclass(slots=True, eq=False)
-class _InFlight:
+class _InFlight(msgspec.Struct, eq=False):
     """A large message that was sent, and probably has not arrived yet."""
 
     large: _LargeMessage

@@ -14,16 +14,8 @@ from concoord_ray.archive.chain import time_text
 from concoord_ray.paxos.messages import Member, View, ordinal_of
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.clocks import SKEW_NS, jump_text
-from concoord_ray.protocol.commands import (
-    REFUSED,
-    Call,
-    Entry,
-    Outcome,
-    Quarantine,
-    Refusal,
-    decode_batch,
-    decode_command,
-)
+from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, Refusal
+from concoord_ray.protocol.decoding import decode_batch, decode_command
 from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.protocol.messages import Busy, Reply
 from concoord_ray.roles import metrics

@@ -16,14 +16,8 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import (
-    BEFORE_ENTRIES,
-    FaultKind,
-    FaultRecord,
-    Reading,
-    decode_outline,
-    has_raised,
-)
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, FaultKind, FaultRecord, Reading, has_raised
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState, value_with

@@ -32,9 +32,9 @@ from concoord_ray.protocol.commands import (
     FaultRecord,
     Reading,
     ReplyDigests,
-    decode_outline,
     has_raised,
 )
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,

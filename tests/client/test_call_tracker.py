@@ -37,10 +37,10 @@ from concoord_ray.protocol.commands import (
     MethodFlag,
     Outcome,
     Refusal,
-    decode_command,
     encode_message,
     encode_plain,
 )
+from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.messages import Busy, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.roles.wire import Serving, ShuttingDown, WatchProcess, WireMessage

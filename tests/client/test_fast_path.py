@@ -92,6 +92,13 @@ def test_a_brief_wait_needs_no_other_thread(here: Members) -> None:
     assert call.result() == 1
 
 
+def test_a_first_call_waits_briefly_although_its_client_is_still_starting(here: Members) -> None:
+    call = PendingCall(calling(here.create(Counter).object_id, "increment"))
+    with contextlib.closing(here.another_client()) as client:
+        client.on_loop(until, lambda: any(call in arguments for _, arguments in client._inbox.copy()))
+        assert client.run_briefly(call, TEST_PATIENCE_S)
+
+
 def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(here: Members) -> None:
     path, permits = fast_path(here), here.create(Semaphore, 0).object_id
     for method, flags in (("release", RELEASE), ("acquire", ACQUIRE), ("describe", 0)) * 3:

@@ -30,9 +30,9 @@ from concoord_ray.protocol.commands import (
     FaultRecord,
     ListMissingCode,
     Resume,
-    decode_batch,
     encode_message,
 )
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.messages import Reply
 from tests.machine.log import Client, Handle, calling, creation, describe, error, refused, result, upgrading
 from tests.machine.restored import AlwaysRestoredLog, comparable

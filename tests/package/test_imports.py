@@ -44,7 +44,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
     }
     of_members = ("cluster.monitoring", "logs", "paxos.acceptor", "paxos.leader", "roles.metrics", "roles.replica")
     of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
-    on_demand = ("client.watch", "pickling.comparing")
+    on_demand = ("client.watch", "pickling.comparing", "protocol.decoding")
     assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers, *on_demand)}
 
 

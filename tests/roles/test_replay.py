@@ -22,9 +22,9 @@ from concoord_ray.protocol.commands import (
     FaultRecord,
     ListMissingCode,
     Resume,
-    decode_batch,
     encode_message,
 )
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState

@@ -15,14 +15,8 @@ from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import (
-    Batch,
-    FaultKind,
-    FaultRecord,
-    Outcome,
-    ReplyDigests,
-    decode_batch,
-)
+from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord, Outcome, ReplyDigests
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied, DigestReport, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.runtime.methods import readonly

@@ -10,7 +10,8 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, decode_batch, encode_message
+from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, encode_message
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.runtime.context import current, now

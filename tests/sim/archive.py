@@ -21,7 +21,7 @@ from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo, decod
 from concoord_ray.disk.files import parse_file
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import decode_batch
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 from concoord_ray.roles.archiver import Archiver, run_info
 from tests.sim.full_stack import FullStack
