@@ -46,6 +46,7 @@ from concoord_ray.api.ensemble import (
     init,
     linked,
     name_prefix,
+    note_list,
 )
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
@@ -177,11 +178,13 @@ class ReplicatedClass(Generic[P, H_co]):
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
         given = resolved(args, kwargs)
         creation = self._creation(*given, texts := self._texts(*given), is_family)
-        if is_family and stand_in() is None and not is_forked():
+        if is_family and _has_ray():
             if not ray.is_initialized() and find_connection(ensembles[0]) is None:
                 ray.init()  # The cluster that this connects to may have the family.
             check_list(creation.name or "", ensembles)
         handle = self._spread(creation, texts) if connection is None else self._create_in(connection, creation, texts)
+        if connection is None and _has_ray():
+            note_list(creation.name or "", ensembles)
         if (module := import_time_handles.being_imported()) is not None:
             again = partial(self.options(get_if_exists=self._name is not None)._create, *given, is_family=is_family)
             import_time_handles.remember(
@@ -270,6 +273,10 @@ class ReplicatedClass(Generic[P, H_co]):
         )
 
 
+def _has_ray() -> bool:
+    return stand_in() is None and not is_forked()
+
+
 def _info_of(value: Any) -> ObjectInfo | None:
     return value.concoord_info() if isinstance(value, Handle) else None
 
@@ -280,7 +287,7 @@ def _advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        run = gcs.find_current(connection.plan) if stand_in() is None and not is_forked() else None
+        run = gcs.find_current(connection.plan) if _has_ray() else None
         if run is not None and run.is_guest:
             error.msg = (
                 f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "
@@ -493,8 +500,7 @@ _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 def _warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
     plan = connection.plan
-    has_ray = not is_forked() and stand_in() is None
-    if _compared.get(cls) != plan.run_id and has_ray and (found := differing_libraries(plan, cls)):
+    if _compared.get(cls) != plan.run_id and _has_ray() and (found := differing_libraries(plan, cls)):
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
             f"{'; '.join(found)}. Install the same on every node, or start an ensemble with init(runtime_env=...)."

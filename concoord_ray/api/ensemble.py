@@ -681,17 +681,30 @@ def _is_lost(name: str, shard: tuple[str, int]) -> bool:
 def check_list(name: str, ensembles: tuple[str, ...]) -> None:
     """Raise ConfigurationError if a family with this name has another list, which overlaps with ``ensembles``.
 
-    An ensemble that has lost its state cannot refuse that itself. So the GCS notes which others to ask.
+    An ensemble that has lost its state cannot refuse that itself. So ``note_list`` tells the GCS which others to ask.
     """
-    ours, spreads = set(ensembles), gcs.find_spreads(name)
-    for spread in [each for each in spreads if each & ours and each != ours]:
-        for other in filter(_find_plan, sorted(spread, key=lambda each: each not in ours)):
+    ours = set(ensembles)
+    for spread in gcs.find_spreads(name):
+        if ours.isdisjoint(spread.ensembles) or ours == set(spread.ensembles):
+            continue
+        running = list(filter(_find_plan, spread.ensembles))
+        for other in sorted(running, key=lambda each: each not in ours):
             with contextlib.suppress(NoSuchObject):
-                if (info := ask(other, Lookup(name))[1]).shards and set(info.ensembles) == spread:
+                if (info := ask(other, Lookup(name))[1]).shards and list(info.ensembles) == spread.ensembles:
                     raise other_list(name, info.ensembles, ensembles if len(ours) > 1 else ())
+        if stopped := [each for each in spread.durable if each not in running]:
+            raise ConfigurationError(
+                f"The family {name!r} was created for {spread.ensembles}, a list that cannot be changed. If you have "
+                f"deleted it, start {stopped} once more to confirm that. Else give the same ensemble=, or another name."
+            )
         gcs.mark_spread(name, spread, is_spread=False)
-    if len(ours) > 1 and ours not in spreads:
-        gcs.mark_spread(name, ours, is_spread=True)
+
+
+def note_list(name: str, ensembles: tuple[str, ...]) -> None:
+    """Record for ``check_list`` that a family spreads over these ensembles."""
+    plans = filter(None, map(_find_plan, ensembles))
+    durable = [plan.name for plan in plans if plan.config.storage or plan.config.archive]
+    gcs.mark_spread(name, gcs.Spread(list(ensembles), durable), is_spread=True)
 
 
 def linked(family: ObjectInfo) -> ObjectInfo:

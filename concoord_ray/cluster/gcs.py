@@ -525,14 +525,23 @@ def set_losses(losses: list[str]) -> None:
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
 
 
-def find_spreads(family: str) -> list[set[str]]:
-    """Return each set of ensembles over which a family with this name may have been spread."""
-    return [set(key.rpartition(":")[2].split(",")) for key in records().keys(f"family:{family!r}:")]
+class Spread(NamedTuple):
+    """The ensembles over which a family was spread."""
+
+    ensembles: list[str]
+    #: Those of them that keep their state while they are stopped.
+    durable: list[str]
 
 
-def mark_spread(family: str, ensembles: set[str], *, is_spread: bool) -> None:
-    """Add a set to ``find_spreads``, or remove it."""
-    key = f"family:{family!r}:{','.join(sorted(ensembles))}"
+def find_spreads(family: str) -> list[Spread]:
+    """Return a ``Spread`` for each family with this name that may still exist."""
+    prefix = f"family:{family!r}:"
+    return [msgspec.json.decode(key.removeprefix(prefix), type=Spread) for key in records().keys(prefix)]
+
+
+def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
+    """Add a ``Spread`` to ``find_spreads``, or remove it."""
+    key = f"family:{family!r}:{msgspec.json.encode(spread).decode()}"
     if is_spread:
         records().put(key, b"1", overwrite=True)
     else:

@@ -92,7 +92,8 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
             assert not wait.called
             return pool.apply_async(methodcaller("getvalue"), (family[0],)).get(60)
 
-    first, _ = (own_ensemble(name, acceptors=1, replicas=1).status() for name in ("one", "two"))
+    first = own_ensemble("one", acceptors=1, replicas=1, storage=tmp_path / "one").status()
+    own_ensemble("two", acceptors=1, replicas=1)
     concoord.backup(tmp_path / "before", "two")
     family = counters()
     assert ray.get(family.configure.remote(0)) is None
@@ -110,5 +111,9 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
     own_ensemble("two", acceptors=1, replicas=1)
     with pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
         concoord.Counter.options(name="all", ensemble="two").keyed()
+    concoord.shutdown("one")
+    with pytest.raises(concoord.ConfigurationError, match=r"start \['one'\] once more"):
+        concoord.Counter.options(name="all", ensemble="two").keyed()
+    own_ensemble("one", acceptors=1, replicas=1, storage=tmp_path / "one")
     concoord.restore("all", source=tmp_path / "backup", ensemble="two")
     assert concoord.get("all", ensemble="one")[0].getvalue() == 2  # type: ignore[index]
