@@ -411,6 +411,16 @@ def is_fulfilled(record: OwnershipRecord, waits_for: str, desired: DesiredState 
     return record.is_owner or (waits_for == Reason.SETTLED and desired is not DesiredState.OWN)
 
 
+def is_unattended(record: OwnershipRecord, has_controller: bool) -> bool:
+    """Return whether only users' processes act for a run. It has not served, so a shutdown removes it at once."""
+    return record.is_claiming and not has_controller
+
+
+def may_finish_claim(record: OwnershipRecord, has_view: bool) -> bool:
+    """Return whether any process can finish an unattended start, because its members need no more state."""
+    return has_view or record.source is Source.NOTHING
+
+
 def holds_up_drain(record: OwnershipRecord, is_drained: bool) -> bool:
     """Return whether a drain has to wait, because the cluster is giving up the archive or has yet to."""
     return record.state is OwnershipState.RELEASING or (is_drained and record.has_members)

@@ -49,6 +49,10 @@ def _has_controller(plan: Plan) -> bool:
     return actors.find_actor(plan.controller_name) is not None
 
 
+def _is_unattended(run: Run) -> bool:
+    return run.ownership is not None and ownership.is_unattended(run.ownership, _has_controller(run.plan))
+
+
 def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
     """Wait until the cluster serves the ensemble or calls the one that does, and return the plan of its run then.
 
@@ -80,8 +84,8 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
     is_woken = False
     while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
-        if run.is_claiming and not _has_controller(plan):
-            if run.view is not None or run.ownership.source is Source.NOTHING:  # Any process can finish such a start.
+        if _is_unattended(run):
+            if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):
                 controller.Controller(run.plan).step(run, until_s)
         elif not is_woken:
             controller.wake_controller(run.plan)
@@ -108,7 +112,7 @@ def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
 def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
     assert run.ownership is not None
     name = run.plan.name
-    if run.is_claiming and not _has_controller(run.plan):
+    if _is_unattended(run):
         if run.ownership.source is Source.RECOVERY:
             return members.unfinished_recovery(run.plan)
         return ConfigurationError(
@@ -135,8 +139,7 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
     release has begun. Safe to repeat.
     """
     run = gcs.find_current(plan)
-    is_starting = run is not None and run.is_claiming and not _has_controller(plan)
-    if run is None or run.ownership is None or run.phase is Phase.ENDING or is_starting:
+    if run is None or run.ownership is None or run.phase is Phase.ENDING or _is_unattended(run):
         kill(plan)
         return
     if run.is_owner:

@@ -289,6 +289,10 @@ def disturbances(world: World, index: int) -> Iterator[World]:
     lossy = world.lossy | {record.run.ensemble} if record.run and own.is_ahead else world.lossy
     lost = failed._replace(lossy=lossy).having(index, ownership=None, chosen=None, is_ahead=False, is_over=False)
     yield lost
+    if ownership.is_unattended(record, has_controller=False):  # A shutdown then has the effect of that loss.
+        check(record.state not in SERVING, "S4: a shutdown removes members before their state is safe")
+    if ownership.may_finish_claim(record, has_view=False):
+        check(not record.after_manifest, "S3: members without a state follow a run that had one")
     if world.last is not None and world.last.owner == record.run and not own.is_over:
         yield failed._replace(is_silent=True).having(index, is_cut_off=True)  # From the bucket and the others.
         yield failed.having(index, is_cut_off=True)  # It goes on writing.

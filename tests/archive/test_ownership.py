@@ -58,6 +58,8 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
         ("_without_owner", "Secret.KEPT, generation", "Secret.KEPT, -1", "S2"),
         ("_without_owner", 'owner.ensemble if is_released else ""', "owner.ensemble", "S3"),
         ("_while_releasing", "if seen.writing is Writing.OVER", "if True", "S4"),
+        ("is_unattended", "record.is_claiming", "record.has_members", "S4"),
+        ("may_finish_claim", "is Source.NOTHING", "is not Source.RECOVERY", "S3"),
         ("_may_own", "(DesiredState.CALL, DesiredState.LEAVE)", "(DesiredState.LEAVE,)", "S5"),
         ("_beside_owner", "owner.generation, owner.retention_s)", "owner.generation)", "S[68]"),
         ("_as_client", "Secret.KEPT", "Secret.NEW", "S7"),
@@ -199,3 +201,9 @@ def test_a_cluster_needs_the_bucket_and_holds_up_a_drain_as_long_as_it_has_membe
     holds_up = [ownership.holds_up_drain(blue(STAND_BY, state), is_drained) for is_drained in (True, False)]
     assert holds_up == [state is not CLIENT, state is RELEASING]
     assert [Begin(state, "id", each).needs_manifest for each in Secret] == [state is not CLIENT, True, True]
+
+
+def test_any_process_finishes_a_start_that_has_no_controller_and_lacks_no_state() -> None:
+    assert [ownership.is_unattended(blue(OWN, CLAIMING), has) for has in (False, True)] == [True, False]
+    assert ownership.may_finish_claim(blue(OWN, CLAIMING), has_view=True)
+    assert ownership.may_finish_claim(blue(OWN, CLAIMING, source=Source.NOTHING), has_view=False)
