@@ -42,7 +42,7 @@ from concoord_ray.protocol.commands import (
     Resume,
     encode_message,
 )
-from concoord_ray.protocol.families import IDLE_TTL
+from concoord_ray.protocol.families import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.store.object_table import refuse
 from tests.machine.log import (
@@ -203,6 +203,7 @@ def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, cl
     ask(client, locks, 1, "acquire")
     for _ in range(2):  # Without its key, the second call would find the lock unlocked, and raise.
         result(client.ask(release))
+    assert log.applied.next_deadline_ns == log.time_ns + 24 * 3600 * SECOND_NS
     assert idle(log, 1) == ["all[1]"]
     log.pass_time(24 * 3600)
     assert names(log) == ["all"]
@@ -260,7 +261,7 @@ def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog
         ask(other, queues, 1, "get")
         client.ask(of_key(queues, 1, "task_done"), (1, client.seq))
         other.ask(Cancel(other.seq) if is_cancelled else Acknowledge(), (0, other.seq - is_cancelled))
-        assert ask(client, queues, 1, "qsize") == is_cancelled
+        assert result(log.look(of_key(queues, 1, "qsize"))) == is_cancelled
         client.ask(Delete(id_of(log, "all[1]"))) if is_cancelled else log.pass_time(1)
     assert names(log) == ["all"]
 
@@ -347,6 +348,17 @@ def test_a_key_is_read_outside_the_log_only_in_the_round_of_its_last_call(log: J
     ask(client, both[0], 1, "getvalue")
     assert is_read(both[0])
     assert (len(idle(log, 9)), idle(log, 1)) == (3, ["lasting", "lasting[1]"])
+
+
+def test_a_round_lasts_just_over_an_eighth_of_the_ttl_even_if_its_family_is_called(log: Log, client: Client) -> None:
+    ask(client, workers := family(client, Worker, idle_ttl_s=8), 1, "add")
+    for number in range(10):
+        log.pass_time(1)
+        client.call(workers, CONFIGURE)
+        assert (log.machines[0].state.rounds[workers].number, log.applied.next_deadline_ns) == (number, log.time_ns + 1)
+        log.pass_time(1e-9)
+    assert not list(list_all(lambda command: result(log.look(command)), ListObjects(family=workers)))
+    assert log.machines[0].state.rounds == {}
 
 
 def test_slots_that_were_stamped_before_a_read_do_not_end_its_object() -> None:
@@ -453,7 +465,8 @@ def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fa
     else:
         client.upgrade(workers, Fixed, force=True)
     totals = [ask(client, workers, key, "add", 0) for key in range(3)]
-    assert ([total % 99 for total in totals], log.quarantined()) == ([1, 2, 1], set())  # Fixed adds 100 for each 1.
+    fixed = {"first call": [1, 200, 100], "later call": [1, 101, 1], "upgrade": [1, 2, 100]}
+    assert (totals, log.quarantined()) == ([1, 2, 1] if ending == "resume" else fixed[at_fault], set())
 
 
 def test_a_replay_gives_the_same_ids_although_a_quarantined_lock_is_not_dropped(log: JudgedLog, client: Client) -> None:

@@ -19,6 +19,9 @@ from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Condition, Lock, Map, Queue, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import (
+    AFTER_ENTRIES,
+    RULES_0_2,
+    RULES_VERSION,
     Batch,
     CallKey,
     Cancel,
@@ -50,9 +53,9 @@ class JudgedLog(AlwaysRestoredLog):
 
     def blame(self, object_id: int, *entries: Entry, method: str = "it", **more: Any) -> list[Reply]:
         """Decide a slot with a fault record about its first entry, or on its timers if it has none."""
-        fault = FaultRecord((object_id,), method, "crashed", len(self.batches), 0 if entries else -1, **more)
+        fault = FaultRecord((object_id,), method, "crashed", len(self.batches), 0 if entries else -1)
         self.restore()
-        return self._carry(fault, entries)
+        return self._carry(replace(fault, **more), entries)
 
     def replay_with_fault(
         self, object_id: int, slot: int, kind: FaultKind = FaultKind.OTHER, saved: Any = None, *others: Any, **more: Any
@@ -143,6 +146,7 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
         ({"kind": FaultKind.REPLY}, True, "All answered calls are kept. The usual causes"),
         ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),
         ({"keeps_calls": True}, True, "put back what is missing"),
+        ({"entry": AFTER_ENTRIES}, False, "no longer waiting"),
     ],
 )
 def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to_do(
@@ -152,7 +156,7 @@ def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to
     log.blame(bad := client.create(Worker, Handle(lock), name="bad"), **more)
     told = describe(client.ask(calling(bad, "add")))
     assert (log.quarantined(), text in told) == ({lock, bad} if is_frozen else {bad}, True)
-    assert re.findall(r"share state with it \((\d+)\)", told) == ["1"] * is_frozen
+    assert re.findall(r"share state with it \((.+?)\)", told) == ["1"] * is_frozen
 
 
 @pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.FINALIZER])
@@ -360,17 +364,19 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
-@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize(("keeps", "is_old", "total"), [(False, False, 1), (True, False, 3), (True, True, 1)])
 def test_a_call_that_another_fault_record_has_skipped_is_replayed_only_if_that_keeps_it(
-    log: JudgedLog, client: Client, keeps: bool
+    log: JudgedLog, monkeypatch: pytest.MonkeyPatch, keeps: bool, is_old: bool, total: int
 ) -> None:
+    monkeypatch.setattr("tests.machine.restored.RULES_VERSION", RULES_0_2 if is_old else RULES_VERSION)
+    client = log.open()
     bad, slot = client.create(Worker), len(log.batches)
     for amount in (1, 2):
         client.call(bad, "add", amount)
     skipping = FaultRecord((bad,), "add", "crashed", slot + 1, 0, answered_below=slot + 2 + keeps, keeps_calls=keeps)
     log.replay_with_fault(bad, slot, FaultKind.OTHER, None, skipping)
     client.ask(Resume(bad))
-    assert client.call(bad, "add", 0) == (3 if keeps else 1)
+    assert client.call(bad, "add", 0) == total
 
 
 def test_the_fixed_class_gets_the_calls_from_its_own_fault_on(log: JudgedLog, client: Client) -> None:
@@ -491,7 +497,9 @@ def test_objects_that_cannot_be_loaded_are_resumed_one_by_one(log: JudgedLog, cl
 def test_the_fixed_class_takes_the_place_of_a_class_that_a_kept_call_brings(
     log: JudgedLog, client: Client, at_fault: str
 ) -> None:
-    class Faulty(Worker): ...
+    class Faulty(Worker):
+        def __init__(self) -> None:
+            self.total = -1
 
     slot = len(log.batches)
     bad = result(client.ask(creation(Faulty if at_fault == "constructor" else Worker, name="bad"))).object_id

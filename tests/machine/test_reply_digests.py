@@ -55,6 +55,7 @@ def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lam
         between()
     restored = StateMachine("here")
     restored.restore(log.machines[1].snapshot())
+    assert restored.take_applied().replied[-1:] == log.machines[1].take_applied().replied, "it may have to log them"
     restored.apply_batch(restored.next_slot, Batch(0, 0, (), replied=tuple(log.machines[0].take_applied().replied)))
     assert restored.state.unchecked == {}
     return restored.take_applied().differing
@@ -68,6 +69,7 @@ class Model:
 @pytest.mark.parametrize("replayed", [KeyError("a"), "a", ["a"]])
 def test_an_exception_counts_by_its_class_and_a_fault_names_its_method(replayed: Any) -> None:
     assert not faults(ValueError(f"bad {id(1)}"), ValueError("worded otherwise"))
+    assert not faults(NotImplemented, NotImplemented), "the object itself counts as a handle, whatever its state"
     (fault,) = faults(ValueError("a"), replayed)
     assert (fault.method, fault.entry, "peek" in fault.cause) == ("Oracle.ask", 0, True)
 
@@ -111,10 +113,11 @@ def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> 
     client = Log().open()
     oracle, machine = client.create(Oracle), client.log.machines[0]
     slots = range(machine.next_slot, machine.next_slot + 3)
-    for slot in slots:
-        machine.apply_batch(slot, Batch(0, 0, (client.entry(calling(oracle, "ask")),)))
+    for slot, method in zip(slots, ("ask", "wait", "hand_on"), strict=True):
+        machine.apply_batch(slot, Batch(0, 0, (client.entry(calling(oracle, method)),)))
     applied = machine.take_applied()
-    assert applied.replied[0].by_object == {oracle: 0x49662D3D}, "later releases check logs with such digests"
+    digests = [each.by_object for each in applied.replied[:2]]
+    assert digests == [{oracle: 0x49662D3D}, {oracle: 0xCB13377F}], "later releases check logs with such digests"
     machine.check_replies(applied.replied[1])
     assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
 

@@ -62,21 +62,13 @@ class ClockedLog(Log):
         self.ahead_s = 0.0
 
 
-@pytest.mark.parametrize("ahead_s", [DAY_S, 3, -3, -DAY_S])
-def test_now_is_right_as_soon_as_the_clock_is(ahead_s: float) -> None:
+@pytest.mark.parametrize(("ahead_s", "left_s"), [(DAY_S, 0), (3, 0), (-3, 0), (-DAY_S, 0), (0.75, 0.75)])
+def test_now_is_right_as_soon_as_the_clock_is_except_after_a_small_step_back(ahead_s: float, left_s: float) -> None:
     log = ClockedLog()
     client = log.open()
     watch = client.create(Watch)
     log.be_wrong(ahead_s, 2)
-    assert client.call(watch, "time") == pytest.approx(log.right_s, abs=1e-5)
-
-
-def test_now_stands_still_after_a_small_step_back() -> None:
-    log = ClockedLog()
-    client = log.open()
-    watch = client.create(Watch)
-    log.be_wrong(0.75, 2)
-    assert client.call(watch, "time") - log.right_s == pytest.approx(0.75, abs=1e-6)
+    assert client.call(watch, "time") - log.right_s == pytest.approx(left_s, abs=1e-6 if left_s else 1e-5)
     log.pass_time(1)
     assert client.call(watch, "time") == log.right_s
 
@@ -170,7 +162,7 @@ class Stamps:
 
     def note(self, *, opens: bool = False) -> None:
         self.is_open |= opens
-        self.seen.append((time.time(), dt.datetime.now(dt.timezone.utc), time.monotonic(), concoord.now()))
+        self.seen.append((time.time(), dt.datetime.now(dt.timezone.utc), time.monotonic_ns(), concoord.now()))
 
     @concoord.when(lambda self: self.is_open)
     def note_when_open(self) -> None:
@@ -206,6 +198,7 @@ def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> No
     for clock in zip(*seen, strict=True):
         assert list(clock) == sorted(set(clock))
     assert seen[-1][0] == pytest.approx(BEGAN_NS / 1e9 + 2, abs=1e-4)
+    assert sum(each[2] % SECOND_NS for each in seen) == 1_956_000, "later releases must replay the same times"
 
 
 @pytest.mark.parametrize(
@@ -225,8 +218,9 @@ def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_t
 ) -> None:
     state = StateMachine("here").state
     state.rules_version, state.lead_ns, state.group_leads_ns = RULES_VERSION, 5, {1: 1, 2: 3}
-    state.set_clocks(Batch(passed_ns, wall_passed_ns, ()))
-    assert (state.time_ns, state.wall_ns, state.lead_ns, state.group_leads_ns) == after
+    state.time_ns = state.wall_ns = 100
+    state.set_clocks(Batch(100 + passed_ns, 100 + wall_passed_ns, ()))
+    assert (state.time_ns - 100, state.wall_ns - 100, state.lead_ns, state.group_leads_ns) == after
 
 
 def test_the_first_call_of_a_key_is_later_than_its_constructor(client: Client) -> None:
@@ -235,4 +229,6 @@ def test_the_first_call_of_a_key_is_later_than_its_constructor(client: Client) -
 
 
 def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:
-    assert len({each[0] for each in stamps(RULES_0_2)[1]}) == 3  # A float hides the last nanosecond.
+    seen = stamps(RULES_0_2)[1]
+    assert len({each[0] for each in seen}) == 3  # A float hides the last nanosecond.
+    assert {each[2] % SECOND_NS for each in seen} == {0, 2000, 2001}

@@ -109,14 +109,17 @@ def test_wait_returns_false_with_the_lock_after_a_timeout() -> None:
     assert story.does("b", "acquire", blocking=False) == {"b": False}
 
 
-def test_a_wait_that_timed_out_queues_for_the_lock() -> None:
+@pytest.mark.parametrize("is_notified", [False, True])
+def test_a_wait_queues_for_the_lock_beyond_its_timeout_and_says_if_it_was_notified_in_time(is_notified: bool) -> None:
     story = Story(Condition)
     story.does("a", "acquire")
     story.does("a", "wait", timeout=2)
     story.does("b", "acquire")
+    if is_notified:
+        story.does("b", "notify")
     assert story.waits_for(3) == {}
     story.does("b", "notify_all")
-    assert story.does("b", "release") == {"b": None, "a": False}
+    assert story.does("b", "release") == {"b": None, "a": is_notified}
 
 
 def test_a_wait_with_timeout_zero_lets_others_take_the_lock_first() -> None:
@@ -126,16 +129,6 @@ def test_a_wait_with_timeout_zero_lets_others_take_the_lock_first() -> None:
     assert story.does("a", "wait", timeout=0) == {"b": True}
     assert story.waits_for(0.001) == {}
     assert story.does("b", "release") == {"b": None, "a": False}
-
-
-def test_a_notified_wait_does_not_time_out_while_it_queues_for_the_lock() -> None:
-    story = Story(Condition)
-    story.does("a", "acquire")
-    story.does("a", "wait", timeout=2)
-    story.does("b", "acquire")
-    story.does("b", "notify")
-    assert story.waits_for(10) == {}
-    assert story.does("b", "release") == {"b": None, "a": True}
 
 
 def test_wait_releases_all_levels_of_an_rlock_and_restores_them() -> None:

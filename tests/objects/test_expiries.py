@@ -36,7 +36,7 @@ def is_clean(story: Story) -> bool:
 
 @EXCLUSIVE
 @pytest.mark.parametrize("successor", ["another:next", "hung:next"])
-def test_a_hung_holder_loses_its_grant_and_cannot_release_its_successors(
+def test_a_hung_holder_loses_its_grant_and_cannot_extend_or_release_its_successors(
     cls: type, acquire: str, release: str, successor: str
 ) -> None:
     story = RestoredStory(cls)
@@ -45,6 +45,7 @@ def test_a_hung_holder_loses_its_grant_and_cannot_release_its_successors(
     assert len(story.read("inspect").awaiting_loss) == 1
     assert story.waits_for(0.1) == {"hung.lost": True, successor: True}
     assert story.does("hung", "lost") == {"hung.lost": True}
+    assert story.does("hung", "extend", 60) == {"hung": GrantLost}
     assert "too late" in str(story.fails("hung", release))
     story.waits_for(4.9)
     assert holders(story) == ["next"], "the time counts from the grant"
@@ -258,15 +259,6 @@ def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str,
     assert holders(story) == []
 
 
-@EXCLUSIVE
-def test_a_late_extension_does_not_reach_another_thread_of_the_process(cls: type, acquire: str, release: str) -> None:
-    story = Story(cls)
-    story.does("a:1", acquire, ttl=1)
-    story.does("a:2", acquire, ttl=1)
-    story.waits_for(1)
-    assert story.does("a:1", "extend", 60) == {"a:1": GrantLost}
-
-
 @pytest.mark.parametrize(("cls", "args", "acquire"), [(Semaphore, (2,), "acquire"), (RWLock, (), "acquire_read")])
 @pytest.mark.parametrize(
     ("rules_version", "renewer", "told", "left"),
@@ -372,6 +364,7 @@ def test_a_release_frees_the_newer_permits_before_it_is_late(n: int, told: Any, 
     story.call("a", "acquire", ttl=1)
     story.call("a", "acquire", n=2)
     story.passes(1)
+    assert story.does("a", "extend", 9) == {"a": RuntimeError}, "the newest grant decides, and it has no ttl"
     assert (story.does("a", "release", n), story.read("value")) == ({"a": told}, free)
 
 
@@ -424,6 +417,12 @@ def test_a_log_of_the_second_rules_is_replayed_with_its_guesses(monkeypatch: pyt
     assert story.waits_for(1) == {"a:3.lost": True}
     story.does("a:2", "acquire")
     assert story.does("a:2", "release", 2) == {"a:2": GrantLost}
+    story.does("a:1", "acquire", ttl=1)
+    story.does("a:2", "acquire")
+    story.waits_for(1)
+    story.does("b", "acquire")
+    assert (story.does("a:1", "release"), story.does("a:3", "lost")) == ({"a:1": GrantLost}, {})
+    assert story.does("a:2", "release") == {"a:2": None, "a:3.lost": False}
     for cls, acquire, of_others in ((Lock, "acquire", {}), (RWLock, "acquire_read", {"a:2@u.lost": RuntimeError})):
         story = Story(cls)
         story.does("a:1@t", acquire)

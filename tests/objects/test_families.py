@@ -48,7 +48,7 @@ def test_a_watched_map_stays_until_it_is_idle_and_the_next_has_later_versions() 
     assert names(client.log) == ["all", "all[1]"]
     for _ in range(30):
         client.log.pass_time(1.001)
-    assert ask(client, maps, 1, "version", reader="a watch") > first + 1_000_000
+    assert ask(client, maps, 1, "version", reader="a watch") == first + 30 * 1_001_000
 
 
 def test_a_key_keeps_its_own_settings_even_if_they_are_its_familys_former_ones(concoord_local: Any) -> None:

@@ -116,6 +116,7 @@ def test_a_function_changes_neither_the_history_of_a_map_nor_an_item_that_it_fai
     story.call("x", "version")
     for bad in (1, lambda items: items.append(9) + 1, lambda items: (each for each in items)):
         assert story.does("x", "alter_and_get", "a", bad, []) == {"x": TypeError}
+    assert "give a function" in str(story.fails("x", "alter_and_get", "a", 1))
     story.call("x", "alter_and_get", "a", lambda items: items.append(2) or items)
     assert [each.value for each in story.call("x", "changes", 0)] == [kind([1]), None, kind([1, 2])]
 

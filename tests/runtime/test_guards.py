@@ -311,22 +311,14 @@ def test_a_guarded_call_may_wait_for_a_semaphore_next(log: Log) -> None:
     ]
 
 
-def test_a_guarded_call_that_is_cancelled_never_runs(log: Log) -> None:
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_guarded_call_never_runs_after_a_cancel_or_the_end_of_its_session(log: Log, is_cancelled: bool) -> None:
     consumer, producer = log.open(), log.open()
     buffer = consumer.create(Buffer)
     waiting = consumer.park(buffer, "take")
-    consumer.send(Cancel(waiting))
+    consumer.send(Cancel(waiting) if is_cancelled else CloseSession())
     (own,) = producer.send(calling(buffer, "put", "a"))
     assert result(own) is None
-    assert producer.call(buffer, "take") == "a"
-
-
-def test_guarded_calls_of_a_closed_session_never_run(log: Log) -> None:
-    consumer, producer = log.open(), log.open()
-    buffer = consumer.create(Buffer)
-    consumer.park(buffer, "take")
-    consumer.send(CloseSession())
-    assert len(producer.send(calling(buffer, "put", "a"))) == 1
     assert producer.call(buffer, "take") == "a"
 
 

@@ -80,6 +80,9 @@ def test_an_object_goes_when_it_is_like_a_new_one_of_its_own_time_unless_it_was_
         ask(client, semaphores, key, "release")
     assert [ask(client, semaphores, key, "value") for key in range(3)] == [3, 1, 3]
     assert names(client.log) == ["all", "all[1]"]
+    objects = client.log.machines[0].objects
+    objects.pinned = {pinned := id_of(client.log, "all[1]")}
+    assert objects.blueprint(99) is objects.new_of(99) is objects.new_of(pinned) is None
 
 
 def test_a_users_constructor_runs_only_for_a_key_whose_object_must_be_picklable(client: Client) -> None:

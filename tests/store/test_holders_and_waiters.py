@@ -128,21 +128,13 @@ def test_the_report_lists_calls_that_wait_for_guards_and_joins(log: Log, client:
     assert (found["jobs"].n_holders, found["table"].n_holders) == (1, 1)
 
 
-def test_a_shared_lock_is_reported_under_its_own_object(log: Log, client: Client) -> None:
+def test_a_shared_lock_is_reported_under_its_own_object_with_the_notified_waiters(log: Log, client: Client) -> None:
     lock = client.create(Lock, name="lock")
     condition = client.create(Condition, Handle(lock), name="full")
     client.call(condition, "acquire")
     client.park(condition, "wait")
     client.call(condition, "acquire")
     assert {each.name: (each.n_holders, each.n_waiting) for each in uses(log).used} == {"lock": (1, 0), "full": (0, 1)}
-
-
-def test_a_notified_waiter_is_reported_as_waiting_for_the_lock(log: Log, client: Client) -> None:
-    lock = client.create(Lock, name="lock")
-    condition = client.create(Condition, Handle(lock), name="full")
-    client.call(condition, "acquire")
-    client.park(condition, "wait")
-    client.call(condition, "acquire")
     client.call(condition, "notify")
     assert [(each.name, each.n_holders, each.n_waiting) for each in uses(log).used] == [("lock", 1, 1)]
 
@@ -239,4 +231,6 @@ def test_the_wait_graph_says_if_it_is_cut(log: Log, client: Client, other: Clien
         each.park(wanted, "acquire")
     with patch.dict(vars(holders_and_waiters), {"_MOST_OBJECTS": 2, "MOST_ROWS": 4} | {most: 1}):
         graph = decode_wait_graph(ask(log, ListWaits()))
+        page, after = holders_and_waiters.page_in_use(log.machines[0].state.sessions.values(), 0)
+    assert (len(page), after) == ((1, left) if most == "_MOST_OBJECTS" else (2, 0))
     assert ([len(each.needs) for each in graph.contended], graph.is_complete) == ([1] * n_listed, not most)

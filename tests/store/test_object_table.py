@@ -80,16 +80,18 @@ def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeyp
     log = Log()
     client = log.open()
     ids = {str(number): client.create(Counter, name=str(number)) for number in range(20)}
+    kept = []
 
     def read_page(command: Any) -> Any:
         page = result(log.look(command))
         for name in [str(number) for number in range(20) if number % 4]:
             client.ask(Delete(ids[name]))
+            kept.append(len(log.machines[0].objects._ids))
             ids[name] = client.create(Counter, name=name)
         return page
 
     assert [int(name) for _, name in list_all(read_page, ListObjects())] == [0, 1, 2, 4, 8, 12, 16]
-    assert len(log.machines[0].objects._ids) < 2 * len(ids) + 5, "the ids of deleted objects do not pile up"
+    assert (min(kept), max(kept)) == (19, 2 * 19 + 3), "the ids of deleted objects are dropped, but many at a time"
 
 
 def test_a_page_ends_with_the_name_that_fills_it(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -157,19 +159,28 @@ def test_undecodable_arguments_raise_an_error(client: Client) -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "kwargs"), [((), {}), ((1, 2), {}), ((1,), {"a": 2}), (([],), {}), (((),), {"x": None})]
-)
-def test_arguments_survive_encoding(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    assert ClassTable({}).arguments(values.encode_arguments(args, kwargs), no_handles) == (args, kwargs)
-
-
-@pytest.mark.parametrize(
     "given",
-    [True, 1, 1.0, -0.0, math.nan, -math.inf, 2**64 - 1, 2**64, -(2**63) - 1, "\ud800", b"", bytearray(1), (1,)],
+    [
+        True,
+        1,
+        1.0,
+        -0.0,
+        math.nan,
+        -math.inf,
+        2**64 - 1,
+        2**64,
+        -(2**63) - 1,
+        "\ud800",
+        b"",
+        bytearray(1),
+        (1,),
+        (),
+        [],
+    ],
     ids=ascii,
 )
-def test_plain_arguments_keep_their_type_and_value(given: Any) -> None:
-    for args, kwargs in (((given,), {}), ((), {"b": given, "a": None})):
+def test_arguments_keep_their_type_and_value(given: Any) -> None:
+    for args, kwargs in (((), {}), ((given,), {}), ((given, 2), {"a": 2}), ((), {"b": given, "a": None})):
         decoded = ClassTable({}).arguments(values.encode_arguments(args, kwargs), no_handles)
         assert repr(decoded) == repr((args, kwargs))
 

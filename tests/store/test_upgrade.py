@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Cancel, CloseSession, Construct, Delete
-from concoord_ray.store.user_code import Parts
+from concoord_ray.store.user_code import Parts, whole_digest
 from tests.machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
 from tests.machine.restored import AlwaysRestoredLog
 from tests.pickling.releases import Load
@@ -104,6 +104,7 @@ def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -
     first.park(account, "acquire")
     second.park(account, "acquire")
     client.upgrade(account, load(SECOND).Account)
+    assert client.call(account, "most") == (5, 6), "it keeps its value of a global that the new code changes"
     assert result(hasty.only(client.log.pass_time(3))) is False
     assert result(first.only(holder.send(Cancel(holder.seq)))) is True
     client.upgrade(account, load(FIRST).Account, force=True)
@@ -191,6 +192,20 @@ def test_what_functions_keep_outlasts_snapshots_and_upgrades(client: Client, loa
     assert [client.call(ids, "next") for _ in range(2)] == [40, 50]
 
 
+def test_an_object_goes_on_sharing_a_cached_result(client: Client, load: Load) -> None:
+    source = """
+        import functools
+        @functools.cache
+        def notes(): return []
+        class Form:
+            def __init__(self): self.notes = notes()
+            def shares(self): return self.notes is notes(), 1
+    """
+    form = client.create(load(source).Form)
+    client.upgrade(form, load(source.replace(", 1", ", 2")).Form)
+    assert client.call(form, "shares") == (True, 2)
+
+
 def test_other_members_keep_their_class_until_their_own_upgrade(client: Client, load: Load) -> None:
     old = load(FIRST).Account
     one, other = client.create(old), client.create(old)
@@ -237,16 +252,11 @@ def test_an_object_goes_on_sharing_a_global_whose_longer_name_is_gone(client: Cl
     assert client.call(form, "shares") is True
 
 
-def test_an_object_keeps_its_value_of_a_global_that_the_new_code_changes(client: Client, load: Load) -> None:
-    account = client.create(load(FIRST).Account)
-    client.upgrade(account, load(SECOND).Account)
-    assert client.call(account, "most") == (5, 6)
-
-
 def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> None:
     """With another digest it would count as changed, and an upgrade would copy it over the new code's value."""
     parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
     assert [parts.digest(name).hex() for name in parts.variables] == ["9603888c6066076c72dd11acfb946bdc"]
+    assert whole_digest([iter([1, 2]), list(range(30_000))], 100).hex() == "bf70c7c5d3467a72c056b238729648ce"
 
 
 @pytest.mark.parametrize(("rules_version", "changed"), [(RULES_0_2, ["SEEN"]), (RULES_VERSION, ["SEEN", "IDS"])])
@@ -258,6 +268,8 @@ def test_in_code_that_release_0_2_0_has_received_each_iterator_counts_as_changed
     code.cls.SEEN.append(1)
     found = Parts([code.cls]).changed(replace(code.stored, initial_whole=None), rules_version)
     assert [name.rpartition(".")[2] for name in found] == changed
+    next(code.cls.IDS)
+    assert set(Parts([code.cls]).changed(code.stored, rules_version)) == set(found)
 
 
 def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(client: Client, load: Load) -> None:
