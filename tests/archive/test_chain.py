@@ -56,7 +56,8 @@ def chain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chain:
         )
         readings = [*readings_in(segment), ClockReading(segment.next_slot, now_ns, now_ns)]
         manifest = replace(manifest, age_s=number).with_readings(readings)
-        last = made.append(manifest, last, segment).manifest
+        last, is_whole = made.append(manifest, last, segment)
+        assert is_whole
     return made
 
 
@@ -98,6 +99,15 @@ def test_a_listing_has_the_times_that_can_be_restored_and_those_of_all_snapshots
     assert (contents.next_slot, contents.is_released, contents.gaps, contents.faults) == (29, False, (), ())
     listed = [(each.slot, each.time) for each in contents.snapshots]
     assert listed == [(number - 2, time_text(number * SECOND)) for number in (10, 20, 30)]
+
+
+def test_a_gap_is_listed_and_refused_until_retention_passes_it(chain: Chain, tmp_path: Path) -> None:
+    chain.bucket.put(key_of(20), [encode_manifest(replace(chain.read(20), follows_gap=True))])
+    for gaps, text in (([(time_text(19 * SECOND), time_text(20 * SECOND))], "has a gap"), ([], "begins at")):
+        assert [(list(each.gaps), each.faults) for each in list_archives(f"file://{tmp_path}")] == [(gaps, ())]
+        with pytest.raises(ConfigurationError, match=text):
+            state_at(chain, 19 * SECOND + 1)
+        chain.prune(chain.read(30), 5)
 
 
 @pytest.mark.parametrize(("second", "slots"), [(1, 0), (1.6, 1), (9.4, 8), (9.6, 9), (20, 19), (99, 29)])

@@ -39,7 +39,7 @@ class Writing:
 
     def manifest(self, ahead_ns: int = 0) -> Manifest:
         now_ns = round(self.cluster.now_s * SECOND_NS)
-        manifest, _ = self.writer.next_manifest(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
+        manifest, self.log = self.writer.next_manifest(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
         self.writer.found(manifest, is_whole=True, was_writing=True)
         return manifest
 
@@ -59,6 +59,22 @@ def test_failed_uploads_are_repeated_ever_more_rarely_unless_the_run_is_ending(
     assert [later - earlier for earlier, later in itertools.pairwise(attempts)][:8] == waits_s
 
 
+def test_an_idle_chain_gets_a_snapshot_after_every_512_manifests() -> None:
+    writing, seconds = Writing(), []
+    for writing.cluster.now_s in range(100, 1200):
+        writing.manifest()
+        seconds += [writing.cluster.now_s] * writing.upload()
+    assert seconds == [100, 612, 1124]
+
+
+def test_the_manifest_after_a_failure_is_small_and_the_next_has_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.archive.upload_policy._RETRY_BYTES", 1)
+    writing = Writing()
+    writing.writer.failed(0.0)
+    written = [(writing.manifest().next_slot, writing.log and writing.log.first_slot) for _ in range(3)]
+    assert written == [(1, 0), (2, 1), (2, None)]
+
+
 def test_a_chain_that_begins_with_a_snapshot_has_the_time_of_that_snapshot() -> None:
     writing = Writing(NO_STATE)
     taken_ns = round(writing.cluster.now_s * SECOND_NS)
@@ -73,6 +89,9 @@ def test_a_clock_that_jumps_ahead_while_a_leader_writes_is_not_taken_for_a_stop(
     writing = Writing()
     writing.manifest()
     assert writing.manifest(ahead_ns=100 * SECOND_NS).stretches[-1].jump_ns == 100 * SECOND_NS
+    writing.writer.may_have_stopped, writing.writer.has_written = True, False  # As for the next leader.
+    assert [each.jump_ns for each in writing.manifest(ahead_ns=200 * SECOND_NS).stretches] == [100 * SECOND_NS, 0]
+    assert len(writing.manifest().following(ManifestKind.LOG, RUN, 0).stretches) == 1
 
 
 @pytest.mark.parametrize("is_named", [False, True], ids=["the snapshot is new", "the last manifest names it"])
@@ -83,7 +102,7 @@ def test_a_run_is_released_by_the_first_manifest_that_has_its_final_state_in_a_s
         assert writing.manifest().kind is ManifestKind.LOG
     replica = writing.replica
     replica.view = replace(replica.view, is_last=True, first_slot=replica.truncation.applied_slot)
-    assert writing.manifest().kind is ManifestKind.RELEASE
+    assert (writing.manifest().kind, writing.writer.is_released) == (ManifestKind.RELEASE, True)
 
 
 @pytest.mark.parametrize("is_wanted", [False, True])
@@ -96,7 +115,8 @@ def test_a_manifest_waits_for_its_turn_unless_somebody_waits_for_its_snapshot(is
     assert due == [is_wanted, True]
 
 
-def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snapshot() -> None:
+@pytest.mark.parametrize("by_check", [False, True])
+def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snapshot(by_check: bool) -> None:
     writing = Writing()
     writer, now_s, last = writing.writer, writing.cluster.now_s, writing.manifest()
     writer.flushed_slot = last.next_slot
@@ -105,7 +125,7 @@ def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snap
         assert [writer.is_check_due(each) for each in (pause_s - 0.1, pause_s)] == [False, True]
         assert writer.checked_slot == checked_slot
     assert (writer.is_behind(writing.replica), writer.progress_at_s) == (False, now_s)
-    writer.checked(last, [1], 0.0)
+    writer.checked(last, [1], 0.0) if by_check else writer.found(last, is_whole=False, was_writing=True)
     assert (writer.is_behind(writing.replica), writer.is_check_due(now_s)) == (True, False)
     assert writing.upload()
     assert (writing.manifest().follows_gap, writer.next_slot) == (False, last.next_slot)

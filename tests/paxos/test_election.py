@@ -71,10 +71,13 @@ def test_a_follower_tries_to_lead_once_clients_have_missed_its_leader_for_half_a
 
 def test_the_time_to_a_majority_is_known_from_six_seconds_of_quickest_rounds_until_three_seconds_later() -> None:
     times = MajorityTimes()
+    assert not times.is_far
     for sample in range(24):
         assert times.quantile_s(0, sample / 4) == math.inf
-        for later_s, took_s in ((0, 100), (0.1, 24 - sample), (0.2, 50)):
+        for later_s, took_s in ((0, 100), (0.1, 24 - sample), (0.2, 24.5 - sample)):
             times.add(took_s, sample / 4 + later_s)
     assert [times.quantile_s(*each) for each in ((0, 8.75), (0.75, 8.75), (0, 8.8))] == [1, 19, math.inf]
-    times.add(1, 8.8)
-    assert times.quantile_s(0, 8.8) == math.inf
+    times.add(0.01, 8.75)
+    assert (times.quantile_s(0, 8.75), times.is_far) == (0.01, False)
+    times.add(1, 11.8)
+    assert (times.quantile_s(0, 11.8), times.is_far) == (math.inf, True)

@@ -17,7 +17,7 @@ from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord, Outcome, ReplyDigests
 from concoord_ray.protocol.decoding import decode_batch
-from concoord_ray.protocol.executor_results import Applied, DigestReport, Reinstall
+from concoord_ray.protocol.executor_results import Applied, DigestReport, ObjectDigest, Reinstall
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later
@@ -48,6 +48,11 @@ def test_the_reports_of_the_last_eight_slots_since_a_fault_record_are_compared()
     found = [comparison.add(replica(0), DigestReport(slot, (), b"own")) for slot in (2, 3)]
     assert [each and each[0] for each in found] == [None, [replica(1)]]
     assert "at slot 3 in the state of sessions, tokens or time" in str(found)
+    comparison.clear()
+    assert comparison.add(replica(0), DigestReport(4, (), b"own")) is None
+    for ran, ending in (("abcdefgh", "C.h."), ("abcdefghi", "C.h and 1 more.")):
+        told = comparison.add(replica(1), DigestReport(4, (ObjectDigest(1, "C", b"", ran=tuple(ran)),), b"own"))
+        assert (ending in str(told), "@readonly" in str(told)) == (True, False)
 
 
 # Clusters with a replica whose state diverges.
@@ -122,6 +127,7 @@ def test_digests_go_with_the_next_call_or_follow_within_two_ticks() -> None:
     first = service.applied_slot
     for _ in range(3):
         client.call(careless, "add")
+        service.tick(cluster.now_s)
     cluster.run(0.04)
     batches = [decode_batch(each.value) for each in service.replica.learner.page(first, 1 << 20)]
     assert [[each.slot - first for each in batch.replied] for batch in batches[:4]] == [[], [0], [1], [2]]
@@ -144,6 +150,8 @@ def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_i
     assert [list(each.replied) for each in batches] == [replied[1:3], replied[3:4], replied[4:], []]
     service.receive_client(client.me, Request(entry_of(client, 8)), now_s)
     assert (service.replica.view.is_last, service.to_clients) == (True, [(client.me, NotLeader(None, True))])
+    service.unchecked[first] = replied[0]
+    assert service.checked_slot == service.applied_slot, "no leader is left to wait for"
 
 
 @pytest.mark.parametrize("has_follower_drifted", [False, True])
@@ -205,8 +213,8 @@ def test_a_lasting_difference_gets_one_note_and_ever_fewer_repairs(caplog: pytes
 def test_a_follower_that_keeps_answering_differently_waits_longer_for_each_repair() -> None:
     one, waits_s, now_s = follower(0), [], 1000.0
     state, machine = StateKeeping(one, CONFIG), StateMachine("here")
-    for pause_s in (0, 0, 0, 0, 0, 100):
-        since_s = now_s + pause_s
+    for pause_s, log_bytes in (*[(0, 0)] * 5, (0, CONFIG.max_log_bytes), (100, 0)):
+        since_s, one.learner.log_bytes = now_s + pause_s, log_bytes
         state.fault_records.stopped_at(FaultRecord((1,), "Careless.add", "differs", 0, 0, FaultKind.REPLY), since_s)
         for now_s in (since_s + tick / 2 for tick in range(100)):
             state.tick(now_s)
@@ -215,7 +223,7 @@ def test_a_follower_that_keeps_answering_differently_waits_longer_for_each_repai
         waits_s.append(now_s - since_s)
         machine.apply_batch(machine.next_slot, Batch(0, 0, ()))
         state.go_on_from(machine.snapshot(), now_s)
-    assert [each / CONFIG.election_timeout_s for each in waits_s] == [1, 2, 4, 8, 8, 1]
+    assert [each / CONFIG.election_timeout_s for each in waits_s] == [1, 2, 4, 8, 8, 1, 1]
     assert "Careless.add of object 1 in slot 0 differs" in state.divergences["Careless.add"].text
 
 

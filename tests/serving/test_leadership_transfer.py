@@ -112,7 +112,7 @@ class FarLeader:
     """A leader whose pings take a quarter of a second. Replica 2 is nearer than replica 1."""
 
     def __init__(self, **reported: Any) -> None:
-        self.replica, self.now_s = test_replica.leader(), 0.0
+        self.replica, self.now_s = test_replica.leader(config=replace(pieces.CONFIG, election_timeout_s=3.0)), 0.0
         self.link = SlowLink(self.replica)
         for index, majority_s in ((1, 0.11), (2, 0.1)):
             progress = replace(Progress(0, 0, 0, majority_s=majority_s), **reported)
@@ -135,7 +135,7 @@ def test_a_far_leader_pauses_and_hands_over_to_the_nearest_replica_that_it_has_n
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     far = FarLeader()
-    assert far.run(10) == [(6, True), (6.875, 2), (7, False)]
+    assert far.run(10) == [(6, True), (7.5, 2), (7.625, False)]
     assert "to replica 2: a majority answers it in 0.250 s, and replica 2 in 0.100 s" in caplog.text
     for seconds, expected in ((10, [1]), (280, []), (10, [2])):
         far.replica.leader.is_leading = True
@@ -161,8 +161,8 @@ def test_a_pause_ends_if_the_leader_cannot_hand_over_or_need_not(obstacle: str) 
     far.replica.truncation.below = obstacle == "a follower that is behind"
     assert far.run(6) == [(6, True)]
     assert not far.replica.may_confirm
-    own_s, ends_at_s = (0.2, 6.125) if obstacle == "a quick ping" else (0.25, 9.875)
-    assert far.run(6, own_s) == [(ends_at_s, False)]
+    own_s, ends_at_s = (0.2, 6.125) if obstacle == "a quick ping" else (0.25, 15.125)
+    assert far.run(ends_at_s - 4, own_s) == [(ends_at_s, False)]
 
 
 def test_calls_wait_for_the_end_of_a_pause() -> None:

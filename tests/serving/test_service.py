@@ -607,6 +607,17 @@ def test_waits_time_out_in_an_idle_ensemble(cluster: Cluster, client: Client) ->
     assert [client.result(seq) for seq in seqs] == [False, False]
 
 
+def test_an_idle_replica_rests_until_its_next_duty_or_the_end_of_a_lease(cluster: Cluster, client: Client) -> None:
+    cluster.run(0.5)
+    now_s = cluster.now_s
+    for service in (node.service for node in cluster.nodes.values()):
+        assert (service.is_at_rest(now_s), service.rest_s(now_s)) == (True, service.replica.due_at_s - now_s)
+        service._leases_hold_until_s = now_s
+        assert (service.rest_s(now_s) == 0) is service.replica.is_leader
+    submit_by_hand(cluster, client, b"", [100])
+    assert not cluster.leader.service.is_at_rest(now_s)
+
+
 def test_a_wait_times_out_under_the_next_leader(cluster: Cluster, client: Client) -> None:
     semaphore = client.create(Semaphore, 0)
     seq = client.submit(calling(semaphore, "acquire", timeout=2.0))

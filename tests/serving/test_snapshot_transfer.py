@@ -313,7 +313,7 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
         one.truncation.applied_slot = int(speed * slot)
         state.lag.heard(slot, slot * CONFIG.heartbeat_interval_s)
     state.tick(10.0)
-    assert [type(each.message) for each in one.outputs.take().send] == [SnapshotPull] * asks
+    assert sent(one.outputs) == [(ONE, SnapshotPull(state.lag.skip_above or 0, -1, 0))] * asks
     state.go_on_from(encode_header(SnapshotHeader("here", 97, gaps=gaps)), 10.0)
     skips = asks and not gaps
     assert (state.install is not None) == skips
@@ -340,6 +340,8 @@ class Following:
         return sent(self.replica.outputs)
 
     def suffer(self, troubles: str) -> None:
+        if "slow" in troubles:
+            self.state.lag._skip_above = 99
         if "behind" in troubles:
             self.replica.receive(ONE, Behind(1, 20), 0.0)
         if "out of step" in troubles:
@@ -352,7 +354,12 @@ class Following:
 
 @pytest.mark.parametrize(
     ("troubles", "asked", "above"),
-    [("behind, differs", OTHER, 20), ("differs", ONE, 14), ("out of step", OTHER, 14), ("stopped, differs", OTHER, 14)],
+    [
+        ("behind, slow, differs", OTHER, 20),
+        ("differs", ONE, 14),
+        ("out of step", OTHER, 14),
+        ("stopped, slow, differs", OTHER, 14),
+    ],
 )
 def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
     troubles: str, asked: Any, above: int
