@@ -336,6 +336,8 @@ def test_a_call_belongs_to_the_innermost_block_of_its_object_that_its_caller_has
         of_another = current_grant.before_acquire(story, of_key(1), "2")
         outer.leave()
         assert [each.id for each in current_grant.running_blocks()] == [second, inner.id, of_another]
+        current_grant.running_blocks()[-1].leave()
+        assert [each.id for each in current_grant.running_blocks()] == [second, inner.id]
 
     contextvars.Context().run(story)
 

@@ -13,13 +13,14 @@ import time
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from concoord_ray.api import handle
 from concoord_ray.api.handle import Handle
 from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.fast_path import PATIENCE_S, FastConnection
+from concoord_ray.client.fast_path import PATIENCE_S, FastConnection, in_background
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.net.frames import FrameParser, frame
 from concoord_ray.net.handshake import ConnectorHandshake
@@ -81,6 +82,14 @@ def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytes
     assert [here.client.call(calling(counter, "increment")) for _ in range(3)] == [1, 2, 3]
     assert here.client.call(calling(counter, "getvalue"), readonly=True) == 3
     assert len(seen) == 5
+
+
+def test_background_work_is_dropped_only_if_the_interpreter_is_exiting() -> None:
+    with patch("concoord_ray.client.fast_path._thread") as thread:
+        thread.start_new_thread.side_effect = [RuntimeError("at interpreter shutdown"), RuntimeError("no more threads")]
+        in_background(print)
+        with pytest.raises(RuntimeError, match="no more threads"):
+            in_background(print)
 
 
 def test_a_brief_wait_needs_no_other_thread(here: Members) -> None:
@@ -296,27 +305,17 @@ def test_a_call_replaces_a_fast_path_that_was_closed(here: Members) -> None:
 
 
 @pytest.mark.parametrize("is_sent", [False, True])
-def test_an_interrupted_acquire_leaves_the_lock_free(
-    here: Members, monkeypatch: pytest.MonkeyPatch, is_sent: bool
+@pytest.mark.parametrize(("method", "flags"), [("acquire", ACQUIRE), ("release", RELEASE)])
+def test_an_interrupted_acquire_or_release_leaves_the_lock_free(
+    here: Members, monkeypatch: pytest.MonkeyPatch, is_sent: bool, method: str, flags: int
 ) -> None:
     fast_path(here)
     lock = here.create(Lock).object_id
-    interrupt(monkeypatch, is_sent=is_sent)
-    with pytest.raises(KeyboardInterrupt):
+    if method == "release":
         here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
-    other = here.another_client()
-    assert other.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
-    other.close()
-
-
-@pytest.mark.parametrize("is_sent", [False, True])
-def test_an_interrupted_release_frees_the_lock(here: Members, monkeypatch: pytest.MonkeyPatch, is_sent: bool) -> None:
-    fast_path(here)
-    lock = here.create(Lock).object_id
-    here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
     interrupt(monkeypatch, is_sent=is_sent)
     with pytest.raises(KeyboardInterrupt):
-        here.client.call(calling(lock, "release"), flags=RELEASE)
+        here.client.call(calling(lock, method), flags=flags)
     other = here.another_client()
     assert other.call(calling(lock, "acquire"), flags=ACQUIRE, timeout_s=TEST_PATIENCE_S) is True
     other.close()

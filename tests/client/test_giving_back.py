@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -216,20 +217,12 @@ def assert_comes_free(ensemble: LocalEnsemble, thing: Handle[Any]) -> None:
 
 def test_a_release_without_a_leader_is_made_once_there_is_one(ensemble: LocalEnsemble) -> None:
     lock = ensemble.make(Lock)
-    lock.acquire()
-    ensemble.lead(leads=False)
-    with pytest.raises(OutcomeUnknown, match=LATE):
-        lock.release()
-    assert_comes_free(ensemble, lock)
-
-
-def test_a_timed_out_release_is_made_once_there_is_a_leader(ensemble: LocalEnsemble) -> None:
-    lock = ensemble.make(Lock)
-    for path in ON_DIRECT_PATHS:
+    timed = [partial(path, lock.release.options(timeout=0.01)) for path in ON_DIRECT_PATHS]
+    for release in (partial(lock.release), *timed):
         lock.acquire()
         ensemble.lead(leads=False)
-        with pytest.raises(OutcomeUnknown, match=LATE):
-            path(lock.release.options(timeout=0.01))
+        with pytest.raises(OutcomeUnknown, match=f"{LATE}.*No leader was found"):
+            release()
         assert_comes_free(ensemble, lock)
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from concoord_ray.pickling import values
 from concoord_ray.pickling.bytecode import bind
-from concoord_ray.pickling.code_versions import required_packages, version_of
+from concoord_ray.pickling.code_versions import replicable, required_packages, version_of
 from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION
 from concoord_ray.runtime.methods import readonly
 from tests.machine.log import Client, Handle, Log, calling, error, no_handles, refused, result
@@ -563,6 +563,7 @@ def test_cached_methods_do_the_same_on_a_restored_replica(
     answers = [client.call(ledger, "add", 1), client.call(ledger, "add", 2)]
     log.restore()
     assert [*answers, client.call(ledger, "twice"), client.call(ledger, "count")] == expected
+    assert client.call(ledger, "fibonacci", 90) == 2880067194370816120, "caches work within a command"
 
 
 def test_an_upgrade_empties_only_the_caches_of_edited_functions(load: Load) -> None:
@@ -637,20 +638,19 @@ def test_a_cache_that_is_restored_before_each_call_hits_as_pythons_does(load: Lo
     assert client.call(ours, "call", 1) == pythons.call(1)
 
 
+def test_a_replicated_cache_also_works_outside_of_any_call() -> None:
+    cached = replicable(functools.cache(lambda n: [n]))
+    assert (cached(1), cached.cache_clear(), cached.entries) == ([1], None, {})
+
+
 def test_each_variable_of_a_function_can_be_set() -> None:
-    def function(given: int, first: int = 1, second: int = 2, *, named: int = 3) -> tuple[int, ...]:
+    def function(given: int = 0, first: int = 1, second: int = 2, *, named: int = 3) -> tuple[int, ...]:
         return given, first, second, named, outer
 
     outer = 4
     for name, value in {"first": 5, "named": 7, "outer": 8}.items():
         bind(function, name, value)  # type: ignore[arg-type]
-    assert function(0) == (0, 5, 2, 7, 8)
-
-
-def test_caches_work_within_a_command() -> None:
-    log = RestoredLog()
-    client = log.open()
-    assert client.call(client.create(Ledger), "fibonacci", 90) == 2880067194370816120
+    assert function() == (0, 5, 2, 7, 8)
 
 
 def test_cached_properties_are_stored_by_commands_and_a_read_asks_to_become_one() -> None:

@@ -62,6 +62,7 @@ def test_another_answer_is_a_fault(answered: Any, replayed: Any) -> None:
     ("answered", "replayed"),
     [
         ([(1, 2)] * 2, [(1, 2), pickle.loads(pickle.dumps((1, 2)))]),
+        ([2**70] * 2, [2**70, int(str(2**70))]),
         *((wrap(set([0, 8])), wrap(set([8, 0]))) for wrap in (set, lambda s: [[s]], lambda s: [{"a": s}])),  # noqa: C405
         (dict.fromkeys(range(500)), dict.fromkeys(reversed(range(500)))),
         ({"a": 1, "b": 2}, {"b": 2, "a": 1}),
@@ -92,6 +93,8 @@ def test_seeds_share_out_the_objects_of_a_long_list_and_all_see_its_plain_rows(
     for row, expected in rows.items():
         same, *changed = ([row(at == place) for at in range(size)] for place in range(-1, size))
         assert {sum(hashed(each, seed) != hashed(same, seed) for seed in range(6)) for each in changed} == {expected}
+    mixed = [[(0,)] * size + [[n]] for n in (1, 2)]
+    assert all(hashed(mixed[0], seed) != hashed(mixed[1], seed) for seed in range(6))
 
 
 def test_only_so_many_levels_and_unordered_entries_count(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,10 +106,12 @@ def test_only_so_many_levels_and_unordered_entries_count(monkeypatch: pytest.Mon
     assert all(hashed(one) == hashed(other) for one, other in zip(*ignored, strict=True))
 
 
-def test_a_digest_names_the_versions_that_it_depends_on() -> None:
+def test_a_digest_names_the_versions_that_it_depends_on(monkeypatch: pytest.MonkeyPatch) -> None:
     hasher = comparing.ResultHasher(0, ())
     hasher.hashed([date.min, Model(), pd.DataFrame({"a": [1]}), np.random.SeedSequence(1)])
     assert hasher.versions.items() >= {
         *(("python", str(sys.version_info.minor)), ("tests", "")),
         *(("pandas major", pd.__version__.split(".")[0]), ("numpy", np.__version__)),
     }
+    monkeypatch.setattr(sys.modules["tests"], "__version__", "1", raising=False)
+    assert hashed(Model(_cache=1)) == hashed(Model(_cache=2)), "a library's private attributes do not count"
