@@ -17,6 +17,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import now
 from tests.executor.test_sandbox import BEGAN_NS, SandboxedLog
 from tests.machine.log import SECOND_NS, Client, Log, calling
+from tests.machine.samples import Register
 from tests.machine.test_families import ask, family
 from tests.machine.test_reinstate import Alarmed, reinstated
 
@@ -95,6 +96,7 @@ def test_a_log_of_the_first_release_keeps_its_answers_and_its_stuck_clock_ends_w
     log = ClockedLog(RULES_0_1)
     client = log.open()
     watch, items = client.create(Watch), client.create(Map, {"lost": 1}, 600)
+    assert client.call(client.create(Register), "draw")[1] == 0.2606585994971241, "its seeds have no entropy"
     log.be_wrong(DAY_S, 2)
     stuck_s = log.right_s + DAY_S
     client.call(items, "set", "stuck", 1, 5)
