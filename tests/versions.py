@@ -28,7 +28,6 @@ import concoord_ray as concoord
 ROOT = Path(__file__).resolve().parents[1]
 _NEWEST = "newest"
 _CLOUDPICKLE = "cloudpickle"
-_TESTS_OF_PICKLING = [f"tests/pickling/test_{name}.py" for name in ("resolving", "shared_memory", "values", "versions")]
 _PIP = ("-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--upgrade")
 _TRY_HERE = "--here"
 _TIMEOUT_S = 600.0
@@ -70,7 +69,7 @@ def _try_cloudpickles() -> int:
         for release, wanted in ((old, f"{_CLOUDPICKLE}=={oldest(_CLOUDPICKLE)}"), (new, _requirement(_CLOUDPICKLE))):
             subprocess.run([sys.executable, *_PIP, "--target", release, str(wanted)], check=True, timeout=_TIMEOUT_S)
         # The whole suite runs on the release in constraints.txt, so only the oldest needs these tests.
-        codes = [run(old, "pytest", "-q", "-m", "not (ray or slow)", *_TESTS_OF_PICKLING)]
+        codes = [run(old, "pytest", "-q", "-m", "not (ray or slow)", "tests/pickling")]
         for writer, reader in ((old, new), (new, old)):
             _say(next(writer.glob("*.dist-info")).stem)
             codes.append(run(writer, "tests.formats.write", files=writer))
