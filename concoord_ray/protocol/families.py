@@ -29,7 +29,7 @@ def text_of_key(key: Any) -> str:
     if isinstance(key, str):
         str.encode(key)
         return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
-    if isinstance(key, bool) or not hasattr(key, "__index__"):  # True would be the key 1.
+    if type(key).__name__ in ("bool", "bool_") or not hasattr(key, "__index__"):  # True, also NumPy's, would be 1.
         raise TypeError(f"a key is a string or an integer, and {key!r} is a {type(key).__name__}: write str(key)")
     return str(int(operator.index(key)))
 

@@ -61,7 +61,7 @@ class Interrupt:
         path = frame.f_code.co_filename
         if "/concoord_ray/" not in path and (path != __file__ or frame.f_code is Interrupt.__exit__.__code__):
             return None
-        frame.f_trace_opcodes = True
+        frame.f_trace, frame.f_trace_opcodes = self._step, True  # Newer Pythons need them in this order.
         return self._step(frame, event, None)
 
     def _step(self, frame: FrameType, event: str, _: object) -> Any:

@@ -254,7 +254,7 @@ def test_exceptions_contain_no_memory_addresses() -> None:
         (lambda: (n for n in ""), "generator"),
         (sys._getframe, "frame"),
         (lambda: OddPickle, None),
-        (EveryAttribute, None),
+        (EveryAttribute, None if sys.version_info >= (3, 11) else "not callable"),  # There it has a ``__getstate__``.
         (lambda: nested(100), None),
     ],
 )

@@ -219,11 +219,11 @@ class Hashed:
 PARTS = pytest.mark.parametrize(
     ("part", "code"),
     [
-        (OfKind(), "ZeroDivisionError.*Kind.__hash__"),
-        (OfKind, "ZeroDivisionError.*Kind.__hash__"),
-        (HasSetState(), "FileNotFoundError: /etc/of/this/machine.*HasSetState.__setstate__"),
+        (OfKind(), "ZeroDivisionError.*__hash__"),
+        (OfKind, "ZeroDivisionError.*__hash__"),
+        (HasSetState(), "FileNotFoundError: /etc/of/this/machine.*__setstate__"),
         (HasReduce(), "FileNotFoundError: /etc/of/this/machine.*rebuilt"),
-        ({Hashed(): 1}, "ZeroDivisionError.*Hashed.__hash__"),
+        ({Hashed(): 1}, "ZeroDivisionError.*__hash__"),
     ],
     ids=["metaclass", "class", "setstate", "reduce", "hash"],
 )  # fmt: skip

@@ -32,7 +32,8 @@ PRIMITIVES: list[type] = [getattr(threadingobject, name) for name in vars(thread
 
 def needed_by(cls: type) -> list[Any]:
     """Return the arguments without which a primitive cannot be made. Numbers are so high that no test reaches them."""
-    needed = (each for each in inspect.signature(cls).parameters.values() if each.default is each.empty)
+    parameters = inspect.signature(cls).parameters.values()  # On Python 3.10 they may be those of ``__new__``.
+    needed = (each for each in parameters if each.default is each.empty and each.kind < each.VAR_POSITIONAL)
     return [[DLock()] if cls is DMultiLock else 1 << 20 for _ in needed]
 
 

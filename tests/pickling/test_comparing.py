@@ -185,7 +185,7 @@ def look_at(value: Any) -> None:
     """Do what a ``@readonly`` method may do on the leader alone. It fills caches, and joins the blocks of a table."""
     looks: list[Any] = [repr, *map(attrgetter, ("total", "fill_value", "is_unique", "dtypes", "null_count", "ngroups"))]
     for look in looks:
-        with contextlib.suppress(AttributeError, ValueError, NotImplementedError):  # Not every value has it.
+        with contextlib.suppress(AttributeError, ValueError, NotImplementedError, FutureWarning):  # Not all have it.
             look(value)
     if isinstance(value, pd.DataFrame):
         value._consolidate_inplace()

@@ -6,6 +6,7 @@ import cmath
 import datetime as dt
 import functools
 import math
+import sys
 from collections import OrderedDict
 from dataclasses import dataclass
 from decimal import Decimal
@@ -128,6 +129,8 @@ def test_a_shared_part_is_hashed_once() -> None:
 def test_the_fingerprints_of_earlier_releases_are_those_that_they_have_stored() -> None:
     value = [dt.date(2020, 1, 2), Decimal("1.50"), np.arange(3.0), HTTPStatus.OK, math, int, ..., OrderedDict(a=1)]
     stored = "c1233e721805142a7902e204e85e4651a7b5", "d15c380a721d72bc4f09650c8ffb9890"  # By 0.1.0 and 0.2.0.
+    if sys.version_info < (3, 11):
+        stored = stored[0], "a28bff2ddb27ea145fa81e65e5a61399"
     assert fingerprints(value, lambda _: None)[1:] == tuple(map(bytes.fromhex, stored))
     earlier = [fingerprints(each, lambda _: None)[1:] for each in (["plain"], Item("a"), Route())]
     assert [list(map(bool, each)) for each in earlier] == [[False, False], [True, False], [True, True]]

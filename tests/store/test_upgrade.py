@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from fractions import Fraction
 from typing import Any
@@ -174,7 +175,10 @@ def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client
 @pytest.mark.parametrize(
     "source",
     [
-        "ids = itertools.count(1)\ndef count(): return next(ids)",
+        pytest.param(
+            "ids = itertools.count(1)\ndef count(): return next(ids)",
+            marks=pytest.mark.skipif(sys.version_info >= (3, 14), reason="itertools cannot be pickled, and is refused"),
+        ),
         "def make(n):\n def count():\n  nonlocal n; n += 1; return n\n return count\ncount = make(0)",
         "def count(one=1, seen=[], last=0): seen.append(one); return sum(seen) + last",
         "def count(*, seen=[]): seen.append(1); return len(seen)",
