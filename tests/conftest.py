@@ -19,8 +19,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from concoord_ray.classic.private_files import create_token
-from tests.machine.log import Client, Log
 from tests.pickling.releases import Load, loader
+from tests.state_machine.log import Client, Log
 from tests.support.certificates import make_certificates
 from tests.support.seeds import SEED
 

@@ -23,7 +23,7 @@ A call's *ending* is its reply, or the error with which it was given up.
 2. ``call_tracker`` numbers it within this process's session, and ``session`` sends it to each new leader until it is
    answered. A thread that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself
    (``fast_path``).
-3. The leader has it decided in a slot, and every replica executes it (see ``serving``).
+3. The leader has it decided in a slot, and every replica executes it (see ``replication``).
 4. The leader replies, and ``calls`` turns the reply into a value or an exception.
 
 In its process a call is one ``PendingCall``, whose states ``calls.CallState`` draws. There are four ways to wait for

@@ -25,7 +25,7 @@ from concoord_ray.protocol.saved_state import SavedState
 
 if TYPE_CHECKING:
     from concoord_ray.client.client import Client
-    from concoord_ray.machine.state_machine import StateMachine
+    from concoord_ray.state_machine.state_machine import StateMachine
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ def unloaded(saved: SavedState) -> StateMachine:
 
     Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
     """
-    from concoord_ray.machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
+    from concoord_ray.state_machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
 
     saved.check_python()
     machine = StateMachine(saved.ensemble)

@@ -54,7 +54,7 @@ _LOOK_AGAIN_S = 0.1
 MAGIC = b"CONCOORD"
 #: The layout is that of format 1. Earlier releases must refuse these files: they would execute an acceptor's log
 #: by their own rules.
-FILE_FORMAT = 3
+FILE_FORMAT = 4
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
 #: this preamble and the header, and then the header.
 _PREAMBLE = struct.Struct(">8sHH")

@@ -12,25 +12,26 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
    (``roles.memory_monitor``). ``roles.supervisor`` wakes the standby, replays the log up to that slot, and waits.
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
    Otherwise the leader proposes a fault record, "this object is quarantined from slot s, entry i"
-   (``serving.quarantine_proposals``).
-4. Each replica finds the fault record ahead in its log, and goes on. ``machine.quarantine`` suspends the object just
-   before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's snapshot.
+   (``replication.quarantine_proposals``).
+4. Each replica finds the fault record ahead in its log, and goes on. ``state_machine.quarantine`` suspends the object
+   just before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's
+   snapshot.
 
 A fault in a read, in a snapshot or in a comparison of states leads to a fault record too, which holds from its own
 slot. Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group
-whose state cannot be saved, loaded or replayed is frozen as a whole (``machine.quarantine_modes``).
+whose state cannot be saved, loaded or replayed is frozen as a whole (``state_machine.quarantine_modes``).
 
 A method that is only slow is found by sampling the marker at each tick (``roles.slow_log``). The leader tells its
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
-replica has passed, the leader makes way for that one (``serving.leadership_transfer``).
+replica has passed, the leader makes way for that one (``replication.leadership_transfer``).
 
-**A method whose reply differs from the leader's** is found by the digests in the log (``machine.reply_digests``).
+**A method whose reply differs from the leader's** is found by the digests in the log (``state_machine.reply_digests``).
 The supervisor rolls back to that call, and goes on from step 3.
 
 **Clocks and random numbers** are the same on every replica:
 
-1. The leader puts the time and fresh entropy into each batch. ``machine.calls.Calls.seed`` adds a name for the call
-   that depends on no other call.
+1. The leader puts the time and fresh entropy into each batch. ``state_machine.calls.Calls.seed`` adds a name for the
+   call that depends on no other call.
 2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
    (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real
    function (``sandbox_scope``).

@@ -10,9 +10,6 @@ from collections.abc import Callable
 
 from concoord_ray.config import Config
 from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.machine.quarantine import CannotExecute
-from concoord_ray.machine.quarantine_modes import is_frozen
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultRecord
@@ -33,6 +30,9 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.safe_repr import text_of
+from concoord_ray.state_machine.quarantine import CannotExecute
+from concoord_ray.state_machine.quarantine_modes import is_frozen
+from concoord_ray.state_machine.state_machine import StateMachine
 
 #: Once a job (an ``Execute`` request) has taken this long, it ends after the current slot. The replies so far can then
 #: be sent, and a crash in a later slot does not hold them up.

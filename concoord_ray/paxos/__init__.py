@@ -9,8 +9,8 @@ calls again, and the log executes each once.
 
 **The members change** when the leader finds that one is gone with its data, and that a new incarnation answers in its
 place (``membership``). It proposes a stop-sign with the new view. Once that is chosen, the old epoch ends, and the new
-view's acceptors decide. ``replica`` waits until the others have followed, and ``serving.snapshot_transfer`` brings new
-replicas a snapshot.
+view's acceptors decide. ``replica`` waits until the others have followed, and ``replication.snapshot_transfer`` brings
+new replicas a snapshot.
 
 Other docstrings cite the rules below by number ("Rule P4"). Those of the replicated state machine are in ``protocol``.
 

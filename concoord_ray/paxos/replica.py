@@ -190,11 +190,11 @@ class Replica:
         self.confirmed_nonce = -1
         self.majority_heard_at_s = now_s
         self.majority_times = MajorityTimes()
-        #: Set by ``serving.leadership_transfer``: whether this leader starts no slots or reads for now, and a text on
-        #: its link if that was slow while it led. As a follower it then goes on measuring, until the link is quick
+        #: Set by ``replication.leadership_transfer``: whether this leader starts no slots or reads for now, and a text
+        #: on its link if that was slow while it led. As a follower it then goes on measuring, until the link is quick
         #: again.
         self.is_pausing, self.slow_link = False, ""
-        #: Set by ``serving.catching_up``: whether this follower lags, and for ``Progress``, what it does about it.
+        #: Set by ``replication.catching_up``: whether this follower lags, and for ``Progress``, what it does about it.
         self.is_lagging, self.asked_pace, self.is_slow = False, 1.0, False
         self.truncation = Truncation(me.index, config)
         self._acceptors = frozenset(view.acceptors)

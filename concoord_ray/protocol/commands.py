@@ -30,8 +30,8 @@ BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: record.
 OUTSIDE_LOG = -1
 #: The versions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
-#: log as it was executed. ``RULES_0_1`` is that of release 0.1.0, and ``RULES_0_2`` that of 0.2.0.
-RULES_0_1, RULES_0_2, RULES_VERSION = 1, 2, 3
+#: log as it was executed. ``RULES_0_1`` is that of release 0.1.0, and so on.
+RULES_0_1, RULES_0_2, RULES_0_3, RULES_VERSION = 1, 2, 3, 4
 ENTROPY_BYTES = 32
 
 
@@ -376,7 +376,7 @@ class LinkShards(_Command, frozen=True, array_like=True, tag=43):
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
-    """Give an object another class; see ``store.upgrade``. The result is its ``ObjectInfo``.
+    """Give an object another class; see ``tables.upgrade``. The result is its ``ObjectInfo``.
 
     ``class_name``, ``cls``, ``methods`` and ``about`` are as in ``Create``.
     """
@@ -617,7 +617,7 @@ class Keep(_Command, frozen=True, array_like=True, tag=17):
     A nameless object is deleted when nothing refers to it any more.
 
     ``what`` applies to the references in ``holds``, or to all of the process's references if ``holds`` is empty. A
-    retry is harmless. ``store.sessions`` has the rules.
+    retry is harmless. ``tables.sessions`` has the rules.
     """
 
     session: int

@@ -16,7 +16,7 @@ import msgspec
 from concoord_ray.errors import StorageCorrupt, StorageError
 
 #: The layout is that of format 1. Earlier releases must refuse these segments, since they know only earlier rules.
-SEGMENT_FORMAT = 3
+SEGMENT_FORMAT = 4
 _MAGIC = b"CCLG"
 #: Magic, format, and length of the body in bytes.
 _PREFIX = struct.Struct(">4sHQ")

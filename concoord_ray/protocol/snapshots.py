@@ -1,6 +1,6 @@
 """The header of a snapshot, which every process can read without unpickling anything, and the errors of snapshots.
 
-``machine.snapshot`` writes and reads what follows the header.
+``state_machine.snapshot`` writes and reads what follows the header.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class SnapshotFailed(ConcoordError):
 
 
 #: Formats 2 and 3 only add fields. Each has its own number because an earlier release would silently drop them.
-STATE_FORMAT = 3
+STATE_FORMAT = 4
 _MAGIC = b"CCST"
 #: Versions before the first release wrote this magic, and numbered their formats separately.
 _DEVELOPMENT_MAGIC = b"CCRS"

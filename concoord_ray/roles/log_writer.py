@@ -14,8 +14,8 @@ from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
 from concoord_ray.roles.member_directory import Boot
-from concoord_ray.serving.snapshot_transfer import SnapshotSchedule
 
 logger = logging.getLogger(__name__)
 

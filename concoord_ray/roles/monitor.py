@@ -18,12 +18,12 @@ from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quaran
 from concoord_ray.protocol.decoding import decode_batch, decode_command
 from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.protocol.messages import Busy, Reply
+from concoord_ray.replication.service import Service, ToClient
 from concoord_ray.roles import metrics
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryUse
 from concoord_ray.roles.metrics import EventKind, Meter, log_event
 from concoord_ray.roles.slow_log import SlowLog
-from concoord_ray.serving.service import Service, ToClient
 
 logger = logging.getLogger(__name__)
 

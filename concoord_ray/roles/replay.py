@@ -22,10 +22,10 @@ from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState, value_with
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.messaging import FailStop
 from concoord_ray.roles.supervisor import Supervisor
-from concoord_ray.serving.snapshot_transfer import Snapshot
 
 _TICK_INTERVAL_S = 0.02
 

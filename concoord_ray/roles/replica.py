@@ -1,4 +1,4 @@
-"""Run a replica as a process: step the core (``serving.service``: consensus and clients), and execute what is decided.
+"""Run a replica as a process: step ``replication.service`` (consensus and clients), and execute what is decided.
 
 The path of a command: ``receive`` gets a client's frame, and the service queues its entry. If no slot is in flight it
 is proposed at once; otherwise ``_flush``, at the end of the loop's turn, proposes all queued entries in batches, one
@@ -39,6 +39,8 @@ from concoord_ray.protocol.commands import NOOP, FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
+from concoord_ray.replication.service import Service, ToClient
+from concoord_ray.replication.snapshot_transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 from concoord_ray.roles.archiver import Archiver
 from concoord_ray.roles.log_writer import StoredLog
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
@@ -54,8 +56,6 @@ from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
-from concoord_ray.serving.service import Service, ToClient
-from concoord_ray.serving.snapshot_transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 
 logger = logging.getLogger(__name__)
 
@@ -636,7 +636,7 @@ class SnapshotStore:
     The methods run on the loop, which never waits for the disk.
 
     A restarted replica begins from the newest snapshot, and the log below it may be dropped.
-    ``serving.snapshot_transfer.SnapshotSchedule`` decides when one is due; this class writes it.
+    ``replication.snapshot_transfer.SnapshotSchedule`` decides when one is due; this class writes it.
 
     Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
     ends if a write fails, because the disk is full for example. Without ``storage=`` calls go on if the disk is full or
@@ -813,8 +813,8 @@ class Replies:
     If a client's connection is full, the replies to that client are queued here, and no other client waits. ``crowded``
     is called when such a queue begins, and ``has_room`` when it is empty again. Each queue is bounded: the executor
     limits a session's unacknowledged replies to commands, and the client's reads are not executed while it has a queue
-    (``serving.service.Readings``). When a client's connection closes, its queue is dropped, and the client sends its
-    calls again over a new connection.
+    (``replication.service.Readings``). When a client's connection closes, its queue is dropped, and the client sends
+    its calls again over a new connection.
     """
 
     def __init__(

@@ -52,12 +52,12 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
+from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryGrowth, MemoryUse
 from concoord_ray.roles.messaging import FailStop
 from concoord_ray.roles.slow_log import SlowLog
-from concoord_ray.serving.snapshot_transfer import Snapshot
 
 logger = logging.getLogger(__name__)
 
@@ -234,7 +234,8 @@ class Supervisor:
         #: Whether a rollback needs a snapshot, since it would have too much to replay, or nothing to start from.
         self.wants_snapshot = False
         self.slow_log = SlowLog(boot.config.slow_method_s)
-        #: The share of the time for which the executor may work (``serving.catching_up``), and its work beyond that.
+        #: The share of the time for which the executor may work (``replication.catching_up``), and its work beyond
+        #: that.
         self.pace, self._excess_s = 1.0, 0.0
         self._boot = boot
         self._done = done

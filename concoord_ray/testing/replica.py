@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ENTROPY_BYTES, RULES_VERSION, Acknowledge, Batch, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage
+from concoord_ray.state_machine.state_machine import StateMachine
 
 #: The replica, as its client knows it.
 LEADER = Member(Role.REPLICA, 0, 1)

@@ -13,7 +13,7 @@ from concoord_ray.api import recovery
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
-from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.state_machine.state_machine import StateMachine
 
 
 def replica(index: int, applied_slot: int, *, is_leader: bool = False, alive: bool = True) -> MemberStatus:

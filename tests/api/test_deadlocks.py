@@ -13,9 +13,9 @@ from concoord_ray.objects import Condition, Election, Lock, RLock, RWLock, Semap
 from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.commands import CloseSession, ListWaits
 from concoord_ray.protocol.reports import Deadlock, WaitGraph, decode_wait_graph
-from concoord_ray.store import holders_and_waiters
-from tests.machine.log import Client, Handle, Log, calling
-from tests.store.test_holders_and_waiters import ask
+from concoord_ray.state_machine.tables import holders_and_waiters
+from tests.state_machine.log import Client, Handle, Log, calling
+from tests.state_machine.tables.test_holders_and_waiters import ask
 
 WITH = CallSite(in_block=True, is_blocked=True)
 BY_HAND = CallSite(is_blocked=True)

@@ -15,7 +15,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.api import decorator
-from tests.machine.log import Log, result
+from tests.state_machine.log import Log, result
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from concoord_ray.api.handle import Handle, Method
 from concoord_ray.objects import Counter, Map
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.runtime.methods import method_flags
-from tests.machine.log import calling
-from tests.store.test_object_table import Shelf
+from tests.state_machine.log import calling
+from tests.state_machine.tables.test_object_table import Shelf
 from tests.support.members import members
 
 

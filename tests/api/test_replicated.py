@@ -16,8 +16,8 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.objects import Lock as PlainLock
 from concoord_ray.runtime.methods import method_flags
-from tests.machine.log import calling, result
-from tests.machine.restored import RestoredLog
+from tests.state_machine.log import calling, result
+from tests.state_machine.restored import RestoredLog
 
 
 @concoord.replicated

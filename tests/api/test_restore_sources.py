@@ -11,7 +11,7 @@ import pytest
 from concoord_ray.api.restore_sources import backup_writer, checked_time, read_source
 from concoord_ray.cluster.initial_snapshot import unobserved
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.state_machine.state_machine import StateMachine
 from tests.disk.pieces import flip
 
 SNAPSHOT = bytes(StateMachine("e").snapshot())

@@ -11,7 +11,7 @@ from concoord_ray.archive.manifest import NO_STATE, Manifest, ManifestKind, RunI
 from concoord_ray.archive.timeline import Timeline
 from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.objects import Counter
-from tests.machine.log import SECOND_NS
+from tests.state_machine.log import SECOND_NS
 from tests.support.cluster import Cluster
 
 RUN = RunInfo("run", "here", 0, "disks", 1, "3")

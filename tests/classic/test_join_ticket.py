@@ -28,7 +28,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import CloseSession
 from concoord_ray.roles.member_directory import Boot, Directory
 from tests.integration.waiting import until
-from tests.machine.log import Log, result
+from tests.state_machine.log import Log, result
 from tests.support.certificates import use
 from tests.support.local import LocalEnsemble, local_ensemble
 

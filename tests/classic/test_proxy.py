@@ -35,7 +35,7 @@ from concoord_ray.protocol.commands import About, Call, Lookup, ObjectInfo
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.signatures import wait_parameters
 from tests.integration.waiting import until
-from tests.machine.log import creation
+from tests.state_machine.log import creation
 from tests.support.members import Members, members
 
 PATIENCE_S = 20.0

@@ -30,7 +30,7 @@ from concoord_ray.protocol.commands import Entry, MethodFlag, Outcome
 from concoord_ray.protocol.messages import Burst, Busy, Leading, NotLeader, Reply, ServiceMessage
 from concoord_ray.roles.wire import encode
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S as TEST_PATIENCE_S
 from tests.support.members import Members, members
 

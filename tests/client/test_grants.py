@@ -21,7 +21,7 @@ from concoord_ray.objects.work_queue import WorkQueue, _TakenBack
 from concoord_ray.protocol.commands import About, BlockCalls, Construct, Delete
 from concoord_ray.runtime.methods import method_flags, takes, when
 from concoord_ray.runtime.signatures import with_declarations
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.local import LocalEnsemble, local_ensemble
 
 

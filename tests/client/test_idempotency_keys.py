@@ -21,7 +21,7 @@ from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.objects import Map
 from concoord_ray.pickling import digest
 from concoord_ray.protocol.commands import CallKey, ObjectInfo
-from tests.machine.log import Log, calling
+from tests.state_machine.log import Log, calling
 
 MAP = ObjectInfo(1, None, "Map", {})
 

@@ -18,7 +18,7 @@ from concoord_ray.client.context_managers import WaitFor
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.runtime.methods import OnlyByHandle
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.local import LocalEnsemble, local_ensemble
 
 

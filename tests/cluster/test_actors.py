@@ -58,9 +58,11 @@ def test_acceptors_and_registries_import_neither_the_state_machine_nor_the_clien
     modules = "concoord_ray.cluster.actors, concoord_ray.roles.acceptor, concoord_ray.roles.registry"
     code = f"import sys, {modules}; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
-    assert not {"concoord_ray.machine.state_machine", "concoord_ray.pickling.values", "concoord_ray.client"} & set(
-        imported
-    )
+    assert not {
+        "concoord_ray.state_machine.state_machine",
+        "concoord_ray.pickling.values",
+        "concoord_ray.client",
+    } & set(imported)
 
 
 @pytest.mark.parametrize("is_announced", [True, False])

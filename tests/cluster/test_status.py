@@ -23,7 +23,7 @@ from concoord_ray.roles import executor_process
 from concoord_ray.roles.member_directory import Directory, MemberReport
 from concoord_ray.roles.process_priority import CpuWaits
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.members import Members, members
 
 PLAN = Plan("default", "an id", b"secret", Config())

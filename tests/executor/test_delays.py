@@ -15,14 +15,14 @@ import pytest
 
 from concoord_ray.client.calls import PARKS
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
-from concoord_ray.machine import reads
 from concoord_ray.objects import Condition, Counter, Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects
 from concoord_ray.roles import metrics
 from concoord_ray.runtime.methods import readonly
+from concoord_ray.state_machine import reads
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
 
 

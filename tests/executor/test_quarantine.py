@@ -21,7 +21,6 @@ import pytest
 
 from concoord_ray.api.decorator import confirm_upgrade
 from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
-from concoord_ray.machine.state import QuarantineState
 from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
@@ -30,8 +29,9 @@ from concoord_ray.roles import executor_process
 from concoord_ray.roles.memory_monitor import MemoryUse
 from concoord_ray.roles.memory_monitor import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.state_machine.state import QuarantineState
 from tests.integration.waiting import until
-from tests.machine.log import Handle, calling, creation, upgrading
+from tests.state_machine.log import Handle, calling, creation, upgrading
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5}
@@ -405,7 +405,7 @@ def test_an_orderly_stop_leaves_no_answer_unchecked(tmp_path: Path, monkeypatch:
     with members(replicas=2, storage=str(tmp_path), **QUICK) as here:
         bad, index = here.create(Buggy).object_id, leader_of(here)
         until(lambda: min(here.applied_slots()) and not here.roles[Role.REPLICA, index]._service._compare_at_ns)
-        monkeypatch.setattr("concoord_ray.serving.service._DIGESTS_WAIT_S", math.inf)
+        monkeypatch.setattr("concoord_ray.replication.service._DIGESTS_WAIT_S", math.inf)
         told, roles = call(here, bad, "diverge"), [here.roles[Role.REPLICA, each] for each in range(2)]
 
         async def stop() -> None:

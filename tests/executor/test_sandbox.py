@@ -30,7 +30,6 @@ from numpy.random import rand
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.executor.sandbox import SANDBOX, Sandbox
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import (
@@ -44,9 +43,10 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import current
+from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.testing import local
-from tests.machine.log import SECOND_NS, Client, Log, calling, result
-from tests.machine.restored import comparable
+from tests.state_machine.log import SECOND_NS, Client, Log, calling, result
+from tests.state_machine.restored import comparable
 from tests.support.members import members
 
 #: 2020-09-13 12:26:40 UTC, at ensemble time 0.
@@ -433,9 +433,9 @@ def test_an_import_or_a_cache_on_one_replica_shifts_nothing(tmp_path: Path, monk
 FIRST_IMPORT = """
 import importlib, sys
 from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.machine.state_machine import StateMachine
+from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.commands import RULES_VERSION, Batch
-from tests.machine.log import Log
+from tests.state_machine.log import Log
 
 class Sandboxed(Log):
     def decide(self, *entries):

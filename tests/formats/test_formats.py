@@ -25,8 +25,6 @@ from concoord_ray.disk import files
 from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.files import read_file
 from concoord_ray.disk.log_files import read_saved
-from concoord_ray.machine import quarantine_modes
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.pickling.values import decode
 from concoord_ray.protocol import tags
@@ -35,14 +33,16 @@ from concoord_ray.protocol.families import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
-from concoord_ray.store.object_table import refuse
+from concoord_ray.state_machine import quarantine_modes
+from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.object_table import refuse
 from tests.disk.pieces import VIEW, opened
 from tests.executor.test_sandbox import runner
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
-from tests.machine.log import Client, calling, error, result
-from tests.machine.restored import RestoredLog
-from tests.machine.test_families import of_key
+from tests.state_machine.log import Client, calling, error, result
+from tests.state_machine.restored import RestoredLog
+from tests.state_machine.test_families import of_key
 from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))

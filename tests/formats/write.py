@@ -46,9 +46,9 @@ from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
-from tests.machine.log import Client, Handle, calling, result
-from tests.machine.restored import RestoredLog
-from tests.machine.test_families import of_key
+from tests.state_machine.log import Client, Handle, calling, result
+from tests.state_machine.restored import RestoredLog
+from tests.state_machine.test_families import of_key
 
 #: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
 FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)

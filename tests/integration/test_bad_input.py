@@ -1,6 +1,6 @@
 """Misbehaving exceptions and results reach their callers on every path, and all replicas keep running.
 
-``tests/machine/test_bad_input.py`` has more cases; here are those that could break Ray or the caller's process.
+``tests/state_machine/test_bad_input.py`` has more cases; here are those that could break Ray or the caller's process.
 """
 
 from __future__ import annotations

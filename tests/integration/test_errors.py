@@ -74,7 +74,7 @@ def test_an_exception_shows_the_traceback_on_the_replica(call: Call) -> None:
         call(Faulty.remote().chain)
     shown = "".join(map(str, (caught.value, caught.value.__cause__)))
     assert re.search(rf'File "{re.escape(__file__)}", line \d+, in chain\n +\S', shown)
-    assert "concoord_ray/store" not in shown
+    assert "concoord_ray/state_machine/tables" not in shown
     assert "KeyError: 'a key'" in shown
 
 

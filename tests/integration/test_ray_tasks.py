@@ -30,7 +30,7 @@ from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.members import kill
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.members import members
 from tests.support.ray_private import ONE_ITEM_AT_A_TIME
 

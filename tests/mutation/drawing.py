@@ -15,7 +15,7 @@ from cosmic_ray.ast import ast_nodes, get_ast, get_ast_from_path
 from cosmic_ray.mutating import mutate_code
 from cosmic_ray.plugins import get_operator
 
-FOLDERS = ("paxos", "serving", "machine", "store", "objects", "archive")
+FOLDERS = ("paxos", "replication", "state_machine", "objects", "archive")
 
 # Cosmic Ray would also turn each ``+`` into ten more operators. Most of those fail at once, and flatter the tests.
 _COMPARISONS = ("Eq_NotEq", "NotEq_Eq", "Lt_LtE", "LtE_Lt", "Gt_GtE", "GtE_Gt", "Is_IsNot", "IsNot_Is")
@@ -82,7 +82,7 @@ def lines_changed_since(commit: str) -> set[tuple[Path, int]]:
 def draw(seed: int, folders: Sequence[str], lines: set[tuple[Path, int]] | None) -> list[Mutant]:
     """Shuffle the mutants of some folders of the package in the current directory, or only those of some lines."""
     operators = [ForgetStatement(), *(get_operator(f"core/{name}")() for name in _OPERATORS)]
-    paths = [path for folder in folders for path in sorted(Path("concoord_ray", folder).glob("*.py"))]
+    paths = [path for folder in folders for path in sorted(Path("concoord_ray", folder).rglob("*.py"))]
     mutants = [mutant for path in paths for mutant in _mutants_of(path, operators)]
     random.Random(seed).shuffle(mutants)
     return [mutant for mutant in mutants if lines is None or (mutant.path, mutant.line) in lines]

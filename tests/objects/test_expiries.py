@@ -12,8 +12,8 @@ from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION
-from tests.machine.log import Handle
 from tests.objects.calls import RestoredStory, Story
+from tests.state_machine.log import Handle
 
 EXCLUSIVE = pytest.mark.parametrize(
     ("cls", "acquire", "release"),
@@ -279,7 +279,7 @@ def test_an_extension_renews_no_grant_of_another_thread_except_in_an_older_log(
     told: Any,
     left: Any,
 ) -> None:
-    monkeypatch.setattr("tests.machine.log.RULES_VERSION", rules_version)
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
     story = Story(cls, *args)
     story.does("a:1", acquire, ttl=1)
     story.does("a:2", acquire, ttl=1)
@@ -397,7 +397,7 @@ def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: l
 
 
 def test_a_forced_release_in_a_log_of_the_first_rules_is_replayed_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_1)
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_1)
     story = Story(Lock)
     story.call("a", "acquire")
     story.call("b", "force_release")
@@ -407,7 +407,7 @@ def test_a_forced_release_in_a_log_of_the_first_rules_is_replayed_as_it_was(monk
 
 def test_a_log_of_the_second_rules_is_replayed_with_its_guesses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Release 0.2.0 gives these answers."""
-    monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_2)
     story = Story(Semaphore, 2)
     story.does("a:1", "acquire", ttl=1)
     story.does("a:2", "acquire")

@@ -9,8 +9,8 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.objects import Event, Map, Queue, RateLimiter, Semaphore, Set
 from concoord_ray.protocol.commands import Acknowledge
-from tests.machine.log import Log
-from tests.machine.test_families import ask, family, names, of_key
+from tests.state_machine.log import Log
+from tests.state_machine.test_families import ask, family, names, of_key
 
 
 @pytest.mark.parametrize(

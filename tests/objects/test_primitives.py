@@ -14,17 +14,17 @@ from typing import Any
 import pytest
 
 from concoord_ray import objects, threadingobject
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import Lock, Queue, RateLimiter, Semaphore, WorkQueue
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
 from concoord_ray.protocol import callers
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import readonly
+from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DLock, DMultiLock
-from tests.machine.log import Client, Handle, Log, calling, error, result
-from tests.machine.restored import RestoredLog
 from tests.objects.calls import Story, outcome
+from tests.state_machine.log import Client, Handle, Log, calling, error, result
+from tests.state_machine.restored import RestoredLog
 
 #: Every primitive that the package has. A new one is subject to these laws at once.
 PRIMITIVES: list[type] = [getattr(threadingobject, name) for name in vars(threadingobject)["__all__"]]

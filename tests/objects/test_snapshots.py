@@ -17,7 +17,6 @@ import pytest
 from typing_extensions import override
 
 from concoord_ray import objects
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.callers import Owner, Scope
@@ -38,9 +37,10 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, entered
-from concoord_ray.store.sessions import Answer
-from tests.machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
+from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.sessions import Answer
 from tests.runtime.test_guards import Buffer, Feeder
+from tests.state_machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 
 SLOTS = 120
 OWNERS = ("main", "main", "other", "thread@task")

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import WorkQueue
 from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, CallKey
-from tests.machine.log import Handle, calling, error, result
+from concoord_ray.state_machine.state_machine import StateMachine
 from tests.objects.calls import RestoredStory, Story
+from tests.state_machine.log import Handle, calling, error, result
 
 
 def brief(told: dict[str, Any]) -> dict[str, Any]:
@@ -191,7 +191,7 @@ def test_a_cancelled_put_leaves_the_items_of_the_puts_around_it(
     monkeypatch: pytest.MonkeyPatch, rules_version: int
 ) -> None:
     monkeypatch.setattr(
-        "tests.machine.log.RULES_VERSION", rules_version
+        "tests.state_machine.log.RULES_VERSION", rules_version
     )  # In the first, the ids of all items are consecutive.
     story = Story(WorkQueue)
     for who in ("before", "cancelled", "after"):
@@ -357,7 +357,7 @@ def test_a_delivery_in_a_snapshot_of_the_second_release_can_be_finished() -> Non
 
 
 def test_a_log_of_the_second_rules_has_no_release_with_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.machine.log.RULES_VERSION", RULES_0_2)
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_2)
     story = Story(WorkQueue)
     story.call("p", "put", "a")
     delivery = story.call("c", "receive")
@@ -442,7 +442,7 @@ def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_anot
 def test_a_log_of_the_first_rules_is_replayed_as_it_was_executed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Release 0.1.0 gives these answers."""
     with monkeypatch.context() as patch:
-        patch.setattr("tests.machine.restored.RULES_VERSION", RULES_0_1)
+        patch.setattr("tests.state_machine.restored.RULES_VERSION", RULES_0_1)
         story = RestoredStory(WorkQueue, maxsize=2)
         client = story.session("p")
         assert story.does("p", "put", "no", priority=1) == story.does("p", "receive", detach=True) == {"p": TypeError}

@@ -54,12 +54,12 @@ def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
 
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
     loaded = loaded_by("cluster.actors", "cluster.monitoring", "logs", "roles.replica")
-    own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "roles", "serving"}
+    own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "replication", "roles"}
     assert folders_of(loaded) == own
     assert "obstore" not in loaded
 
 
 def test_an_executor_loads_neither_ray_nor_connections() -> None:
     loaded = loaded_by("executor.process")
-    assert folders_of(loaded) == {"executor", "machine", "net", "paxos", "pickling", "protocol", "runtime", "store"}
+    assert folders_of(loaded) == {"executor", "net", "paxos", "pickling", "protocol", "runtime", "state_machine"}
     assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.net.connection"}

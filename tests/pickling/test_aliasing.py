@@ -18,12 +18,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from tests.machine.log import calling, creation, error
-from tests.machine.restored import RestoredLog, comparable
-from tests.machine.test_snapshot import run_in_new_process
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import calling, creation, error
+from tests.state_machine.restored import RestoredLog, comparable
+from tests.state_machine.test_snapshot import run_in_new_process
 
 #: Iterators of ``itertools`` can be pickled until Python 3.14.
 pytestmark = pytest.mark.filterwarnings("ignore:Pickle, copy, and deepcopy support:DeprecationWarning")

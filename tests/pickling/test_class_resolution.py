@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from concoord_ray.api.decorator import ReplicatedClass
-from concoord_ray.machine.quarantine import CannotExecute
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
 from concoord_ray.pickling import code_versions, values
 from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, Keep, Keeping, encode_message
-from concoord_ray.store.groups import FIRST_SEARCH
-from tests.machine.log import Client, Handle, Log, calling, creation, error, refused, result
-from tests.machine.restored import AlwaysRestoredLog, RestoredLog
+from concoord_ray.state_machine.quarantine import CannotExecute
+from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.groups import FIRST_SEARCH
 from tests.pickling.releases import Load, forget
+from tests.state_machine.log import Client, Handle, Log, calling, creation, error, refused, result
+from tests.state_machine.restored import AlwaysRestoredLog, RestoredLog
 
 FIRST = """
 import enum

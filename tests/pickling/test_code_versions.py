@@ -19,9 +19,9 @@ from concoord_ray.pickling.bytecode import bind
 from concoord_ray.pickling.code_versions import replicable, required_packages, version_of
 from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION
 from concoord_ray.runtime.methods import readonly
-from tests.machine.log import Client, Handle, Log, calling, error, no_handles, refused, result
-from tests.machine.restored import AlwaysRestoredLog, RestoredLog
 from tests.pickling.releases import Load
+from tests.state_machine.log import Client, Handle, Log, calling, error, no_handles, refused, result
+from tests.state_machine.restored import AlwaysRestoredLog, RestoredLog
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -556,7 +556,7 @@ def test_cached_methods_do_the_same_on_a_restored_replica(
     rules_version: int, expected: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Release 0.2.0 has emptied the caches for each command, and so does the replay of its log."""
-    monkeypatch.setattr("tests.machine.restored.RULES_VERSION", rules_version)
+    monkeypatch.setattr("tests.state_machine.restored.RULES_VERSION", rules_version)
     log = RestoredLog()
     client = log.open()
     ledger = client.create(Ledger)

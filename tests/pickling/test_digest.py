@@ -34,7 +34,7 @@ from hypothesis import strategies as st
 from concoord_ray.objects import Condition, Lock, Queue
 from concoord_ray.pickling.digest import MAX_DEPTH, REACH, digest, spread
 from concoord_ray.runtime import limits
-from tests.machine.log import Client, Handle, Log, calling
+from tests.state_machine.log import Client, Handle, Log, calling
 
 BUDGET = 100_000
 

@@ -12,8 +12,8 @@ import pytest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception, error_summary
 from concoord_ray.pickling.values import encode
 from tests.integration.samples import Call, every_path
-from tests.machine.log import no_handles
 from tests.pickling import raising
+from tests.state_machine.log import no_handles
 
 
 @every_path

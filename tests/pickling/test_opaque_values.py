@@ -22,11 +22,11 @@ from concoord_ray.objects.values import Map
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling import opaque_values, values
 from concoord_ray.protocol.commands import Acknowledge, Delete, Shape, StoredParameter
-from concoord_ray.store.groups import FIRST_SEARCH
-from tests.machine.log import Client, Handle, calling, error, result
-from tests.machine.restored import AlwaysRestoredLog
+from concoord_ray.state_machine.tables.groups import FIRST_SEARCH
 from tests.pickling.releases import Load
 from tests.pickling.test_class_resolution import FIRST, SECOND, WIDER, _Log, drop_handles, nameless
+from tests.state_machine.log import Client, Handle, calling, error, result
+from tests.state_machine.restored import AlwaysRestoredLog
 
 LIBRARY = """
 from concoord_ray.runtime.context import executing

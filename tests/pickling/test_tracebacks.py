@@ -12,9 +12,9 @@ import pytest
 
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import error_text
-from tests.machine.log import calling
-from tests.machine.restored import RestoredLog
 from tests.pickling.releases import Load, loader
+from tests.state_machine.log import calling
+from tests.state_machine.restored import RestoredLog
 
 SHOP = """\
 import json

@@ -14,11 +14,11 @@ import pytest
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.commands import Batch, Delete, encode_message
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from tests.machine.log import Client, Handle, Log, calling, creation, error
-from tests.machine.restored import RestoredLog
-from tests.machine.samples import Blocker, Register
 from tests.objects.test_primitives import calls_of
 from tests.pickling.shop import Place
+from tests.state_machine.log import Client, Handle, Log, calling, creation, error
+from tests.state_machine.restored import RestoredLog
+from tests.state_machine.samples import Blocker, Register
 
 
 def closed_over() -> Callable[[], Any]:

@@ -20,7 +20,7 @@ from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.exceptions import RemoteTraceback, decode_exception, encode_exception
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.chunks import ChunkedBytes
-from tests.machine.log import Log, calling, creation, no_handles, result
+from tests.state_machine.log import Log, calling, creation, no_handles, result
 
 
 class Plain(Exception):

@@ -17,7 +17,7 @@ from concoord_ray.disk.files import replace_file
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"snapshot_log_bytes": 1000, "truncate_slots": 5, "heartbeat_interval_s": 0.02}

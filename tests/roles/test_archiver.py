@@ -31,13 +31,13 @@ from concoord_ray.errors import ArchiveUnavailable, ConcoordError, Configuration
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.handover.flush import await_archive
 from concoord_ray.handover.observer import Observation, Observer
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles import archiver, registry
 from concoord_ray.roles.member_directory import ArchiveReport
+from concoord_ray.state_machine.state_machine import StateMachine
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.certificates import use
 from tests.support.members import PATIENCE_S, Members, members
 

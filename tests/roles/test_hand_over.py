@@ -20,8 +20,8 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.supervisor import Supervisor
 from tests.integration.waiting import until
-from tests.machine.log import calling
 from tests.roles.test_archiver import refuse
+from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
 
 

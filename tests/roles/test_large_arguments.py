@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.frames import Attached
 from concoord_ray.paxos.messages import Ballot, Decisions, P2a
 from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Entry, FaultRecord, Resume, encode_message
@@ -17,8 +16,9 @@ from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.messages import Leading, Read, Request
 from concoord_ray.roles.wire import WireMessage, encode, from_attached, to_payload
 from concoord_ray.runtime.methods import readonly, when
-from tests.machine.log import Log, calling, refused, result
-from tests.machine.restored import RestoredLog
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import Log, calling, refused, result
+from tests.state_machine.restored import RestoredLog
 from tests.support.members import Members
 
 VALUE = bytes(range(256)) * (LARGE_BYTES // 256 + 1)

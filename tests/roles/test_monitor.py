@@ -14,7 +14,7 @@ from concoord_ray.protocol.messages import Busy, Reply
 from concoord_ray.roles import metrics
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.cluster import Cluster, Node
 from tests.support.roles import boot
 

@@ -12,7 +12,7 @@ from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles import acceptor, log_writer
 from tests.integration.waiting import until
-from tests.machine.log import calling
+from tests.state_machine.log import calling
 from tests.support.members import Members, members
 
 

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.machine.quarantine import CannotExecute
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import (
     RULES_VERSION,
@@ -30,7 +29,8 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.replay import replay
-from tests.machine.log import SECOND_NS, Client, Log, calling, describe, refused, result, upgrading
+from concoord_ray.state_machine.quarantine import CannotExecute
+from tests.state_machine.log import SECOND_NS, Client, Log, calling, describe, refused, result, upgrading
 
 BOOT = Boot("new", "another", b"", Config(), Role.REPLICA, 0, "concoord")
 

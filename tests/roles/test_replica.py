@@ -16,10 +16,10 @@ from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Outcome
 from concoord_ray.protocol.messages import NotLeader, Reply
+from concoord_ray.replication.service import Service
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.roles.wire import decode
-from concoord_ray.serving.service import Service
 from tests.support.roles import ENSEMBLE, NoDiscovery, boot, process_info
 
 CLIENT = Member(Role.CLIENT, 0, 5)

@@ -10,9 +10,9 @@ from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.messaging import FailStop
 from concoord_ray.roles.replica import SnapshotStore
-from concoord_ray.serving.snapshot_transfer import Snapshot
 from tests.support.roles import boot, process_info
 
 PATIENCE_S = 10.0

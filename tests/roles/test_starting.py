@@ -8,11 +8,11 @@ import pytest
 
 from concoord_ray.disk.files import is_locked
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.member_directory import ProcessInfo
 from concoord_ray.roles.replica import ReplicaRole
+from concoord_ray.state_machine.state_machine import StateMachine
 from tests.integration.waiting import until_async
 from tests.roles.test_acceptor import Undecided
 from tests.support.roles import boot

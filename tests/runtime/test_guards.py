@@ -22,7 +22,7 @@ from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime import guards
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.threadingobject import DBarrier, DSemaphore
-from tests.machine.log import Client, Handle, Log, calling, error, refused, result
+from tests.state_machine.log import Client, Handle, Log, calling, error, refused, result
 
 
 class Buffer:

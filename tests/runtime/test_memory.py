@@ -10,7 +10,7 @@ from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import when
-from tests.machine.log import Client, calling, error, no_handles
+from tests.state_machine.log import Client, calling, error, no_handles
 
 
 class OutOfMemory:

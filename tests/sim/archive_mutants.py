@@ -14,12 +14,12 @@ from concoord_ray.archive.chain import Chain, ChainEnd, key_of
 from concoord_ray.archive.manifest import Manifest
 from concoord_ray.archive.timeline import ClockReading, Stretch, continued
 from concoord_ray.archive.upload_policy import ChainWriter
-from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.replication.service import Service
 from concoord_ray.roles.member_directory import ArchiveReport
-from concoord_ray.serving.service import Service
+from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.state_machine import StateMachine
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
 

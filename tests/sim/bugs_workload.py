@@ -13,10 +13,10 @@ from concoord_ray.pickling.values import encode_arguments
 from concoord_ray.protocol.commands import Call, Resume
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later
-from tests.machine.log import Handle
 from tests.sim.call_history import Raised
 from tests.sim.members import ENSEMBLE
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts, Sleep
+from tests.state_machine.log import Handle
 
 
 class Buggy(Lock):

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from concoord_ray.disk.log_files import read_saved
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import (
     BOTTOM,
@@ -45,6 +44,7 @@ from concoord_ray.protocol.executor_results import DigestReport
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.runtime.context import Primitive
+from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import (
     DBarrier,
     DBoundedSemaphore,

@@ -10,9 +10,9 @@ from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.families import split_name
 from concoord_ray.runtime.methods import when
-from tests.machine.log import Handle
 from tests.sim.threading_workload import CAPACITY, Buffer
 from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep
+from tests.state_machine.log import Handle
 
 LATCH = 2
 LINGER_S = 0.1

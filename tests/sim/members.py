@@ -27,10 +27,6 @@ from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.disk.temp_storage import TempSnapshots, tail_of
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
-from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.quarantine import CannotExecute
-from concoord_ray.machine.snapshot import Written
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.acceptor import Acceptor
@@ -42,6 +38,7 @@ from concoord_ray.protocol.executor_results import DigestReport, Divergence
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.replication.divergence import Comparison
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
@@ -49,8 +46,11 @@ from concoord_ray.roles.messaging import Messenger, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.serving.divergence import Comparison
-from concoord_ray.store.sessions import Session
+from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.quarantine import CannotExecute
+from concoord_ray.state_machine.snapshot import Written
+from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.sessions import Session
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken, NoLostWakeups, OnlySilentReplicasAreRemoved

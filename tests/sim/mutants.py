@@ -28,10 +28,10 @@ from concoord_ray.paxos.log import NEVER, Learner, Truncation
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
+from concoord_ray.replication import snapshot_transfer
+from concoord_ray.replication.leadership_transfer import Stall
+from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
 from concoord_ray.roles import messaging
-from concoord_ray.serving import snapshot_transfer
-from concoord_ray.serving.leadership_transfer import Stall
-from concoord_ray.serving.snapshot_transfer import SnapshotSchedule
 from tests.sim import cluster
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit

@@ -33,8 +33,8 @@ from concoord_ray.client import calls, gateway
 from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
+from concoord_ray.replication import snapshot_transfer
 from concoord_ray.roles import archiver, log_writer, replica, supervisor
-from concoord_ray.serving import snapshot_transfer
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch

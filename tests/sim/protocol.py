@@ -15,10 +15,10 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP
+from concoord_ray.replication.snapshot_transfer import SnapshotSchedule, StateMessage
 from concoord_ray.roles.messaging import AWAY_TICKS, PeerSender
 from concoord_ray.roles.replica import TICK_INTERVAL_S
 from concoord_ray.roles.wire import decode
-from concoord_ray.serving.snapshot_transfer import SnapshotSchedule, StateMessage
 from tests.sim.cluster import Cluster
 from tests.sim.disk import AcceptorDisk, Journal, ModelledDisk, Saved, SnapshotDisk, UnsyncedDisk
 from tests.sim.host import Host, HostState

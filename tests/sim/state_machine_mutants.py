@@ -7,26 +7,26 @@ from typing import Any
 import msgspec
 
 from concoord_ray.errors import SessionExpired
-from concoord_ray.machine import calls, quarantine, state_digests
-from concoord_ray.machine.calls import Calls
-from concoord_ray.machine.idle_keys import IdleKeys
-from concoord_ray.machine.quarantine import CannotExecute
-from concoord_ray.machine.reply_digests import SlotReplies
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.objects import locks
 from concoord_ray.objects.locks import _LockRequest
 from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
+from concoord_ray.replication.quarantine_proposals import QuarantineProposer
+from concoord_ray.replication.service import Service
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.serving.quarantine_proposals import QuarantineProposer
-from concoord_ray.serving.service import Service
-from concoord_ray.store.idempotency_keys import WaitingKeys
-from concoord_ray.store.object_table import ObjectTable
-from concoord_ray.store.sessions import EndedSessions
+from concoord_ray.state_machine import calls, quarantine, state_digests
+from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.idle_keys import IdleKeys
+from concoord_ray.state_machine.quarantine import CannotExecute
+from concoord_ray.state_machine.reply_digests import SlotReplies
+from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.idempotency_keys import WaitingKeys
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.sessions import EndedSessions
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,

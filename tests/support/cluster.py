@@ -11,15 +11,15 @@ from typing import Any
 
 from concoord_ray.client.session import Absence, ClientSession, Ending, Failed, RequestSender
 from concoord_ray.config import Config
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Command, Entry
 from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
-from concoord_ray.serving.service import Service
-from concoord_ray.serving.snapshot_transfer import Snapshot, SnapshotSchedule
-from tests.machine.log import calling, creation, result
+from concoord_ray.replication.service import Service
+from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSchedule
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import calling, creation, result
 
 TICK_S = 0.02
 

@@ -31,7 +31,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.messages import Leading, NotLeader
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.testing.replica import InProcessReplica
-from tests.machine.log import creation, result
+from tests.state_machine.log import creation, result
 from tests.support.roles import NoDiscovery, boot
 
 PATIENCE_S = 20.0

@@ -19,7 +19,6 @@ from concoord_ray.classic.join_ticket import Ticket
 from concoord_ray.client.client import Client
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import ObjectInfo
@@ -29,7 +28,8 @@ from concoord_ray.roles.archiver import run_info
 from concoord_ray.roles.member_directory import Boot, Directory, ProcessInfo
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
-from tests.machine.log import creation
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import creation
 
 T = TypeVar("T")
 PATIENCE_S = 20.0

@@ -20,11 +20,11 @@ from concoord_ray.cluster.actors import Described, Key
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.placement import Layout, Node
 from concoord_ray.handover import desired_state
-from concoord_ray.machine.state_machine import StateMachine
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.member_directory import MemberReport
+from concoord_ray.state_machine.state_machine import StateMachine
 
 PATIENCE_S = 10.0
 

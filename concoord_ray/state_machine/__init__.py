@@ -1,0 +1,18 @@
+"""The replicated state machine. It executes decided slots in order, and runs only in executor processes.
+
+Each module imports only from those below it:
+
+- ``state_machine``: executes slots, and passes each command to its handler.
+- ``reads``: answers reads, which do not enter the log.
+- ``idempotent_calls``: executes a call with an idempotency key once.
+- ``families``: creates the objects for the keys that a command needs.
+- ``lifecycle``: creates, upgrades and deletes objects.
+- ``quarantine``: applies the log's records of faults in user code.
+- ``quarantine_modes``: suspends an object or freezes a whole group, and undoes that.
+- ``snapshot``: turns the state into bytes, and back.
+- ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
+- ``state``: declares the state that all of these work on.
+- ``state_digests``: decides which objects the replicas compare, and when.
+- ``reply_digests``: computes digests of replies, and checks them against the leader's.
+- ``tables``: the parts of the state, such as objects, their code, and sessions.
+"""

@@ -1,0 +1,363 @@
+"""Execute the commands that create, replace, upgrade and delete objects, and collect objects that nothing refers to."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
+
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.errors import (
+    ConfigurationError,
+    NoSuchObject,
+    ObjectExists,
+    ObjectHeld,
+    Overloaded,
+    ProtocolViolation,
+)
+from concoord_ray.pickling.state import named
+from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.commands import (
+    RULES_0_1,
+    Construct,
+    Create,
+    Delete,
+    FaultKind,
+    FaultRecord,
+    Keep,
+    Keeping,
+    LinkShards,
+    ObjectInfo,
+    Outcome,
+    Reinstate,
+    Upgrade,
+)
+from concoord_ray.protocol.execution_marker import MARKER, mark
+from concoord_ray.protocol.families import other_list, split_name
+from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
+from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.quarantine import Quarantines
+from concoord_ray.state_machine.quarantine_modes import is_suspended
+from concoord_ray.state_machine.state_digests import note_run
+from concoord_ray.state_machine.tables.groups import Record, object_id_of
+from concoord_ray.state_machine.tables.object_table import no_such_id, raised, refuse, value
+from concoord_ray.state_machine.tables.sessions import Answer, Session
+from concoord_ray.state_machine.tables.upgrade import is_needed
+
+#: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
+_COMPARED_KEYS = 256
+#: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
+_ACKNOWLEDGED_NS = 1_000_000_000
+
+
+class Lifecycle:
+    """The handlers of the commands that decide which objects exist, and which classes they have."""
+
+    def __init__(self, calls: Calls, quarantines: Quarantines, config: Config) -> None:
+        self._calls = calls
+        self._quarantines = quarantines
+        self._config = config
+
+    def create(self, session: Session, seq: int, command: Create) -> Answer:
+        """Create an object. With ``command.get_if_exists``, return the object of that name and class if it exists."""
+        state = self._calls.state
+        object_id, method = state.objects.next_id, f"{command.class_name}.__init__"
+        mark(object_id, method, FaultKind.CONSTRUCTOR)
+        answer = self._create(session, seq, command)
+        # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
+        state.objects.next_id = object_id + 1
+        note_run(state, object_id, "__init__")
+        return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
+
+    def construct(self, session: Session, seq: int, command: Construct) -> Answer:
+        """Run an object's constructor again: create a new object, and give it the id and name of the existing one."""
+        state = self._calls.state
+        creation = state.objects.creation_again(command)
+        if isinstance(creation, Answer):
+            return self._calls.note_error(command.object_id, "__init__", creation)
+        if state.rules_version > RULES_0_1 and (held := self._if_held(command.object_id, "Wait for its release")):
+            return held
+        mark(command.object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
+        answer = self._create(session, seq, creation)
+        if answer.outcome is not Outcome.VALUE:
+            return self._calls.note_error(command.object_id, "__init__", answer)
+        waiters = self._waiters_in((command.object_id,))
+        unused_id = state.objects.replace_by_last(command.object_id)
+        note_run(state, command.object_id, "__init__")
+        state.keepers.forget((unused_id,))
+        self._fail_waiters(waiters, "The object was constructed again while this call waited in it.")
+        self._collect((unused_id,))
+        return value(None)
+
+    def link_shards(self, command: LinkShards) -> Answer:
+        """Record where the other shards of a family are."""
+        if (record := self._calls.state.objects.record(command.object_id)) is None or record.info.is_closed:
+            return no_such_id(command.object_id)
+        record.info = replace(record.info, shards=command.shards)
+        return value(record.info)
+
+    def upgrade(self, command: Upgrade) -> Answer:
+        """Give an object another class, and end its quarantine if it has one. A family is upgraded with its keys."""
+        records = self._calls.state.objects.with_keyed(command.object_id)
+        if not records:
+            return no_such_id(command.object_id)
+        # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
+        with MARKER.blaming(records[0].info.family):
+            error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
+        if error is not None:
+            return self._calls.note_error(command.object_id, "the upgrade", error)
+        for each in records[:_COMPARED_KEYS]:
+            note_run(self._calls.state, each.info.object_id, "migrate")
+        return value(self._calls.state.objects.info(command.object_id))
+
+    def reinstate(self, command: Reinstate) -> Answer:
+        """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
+        state = self._calls.state
+        try:
+            groups = snapshot.imported(command.group, state.objects.next_id, command.object_id, command.name)
+        except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
+            return refuse(ProtocolViolation(f"The group to restore cannot be decoded: {error}"))
+        records = [record for group in groups for record in group.objects.values()]
+        by_name = {record.info.name: record for record in records if record.info.name is not None}
+        if (taken := next(filter(state.objects.find, by_name), None)) is not None:
+            return refuse(ObjectExists(f"An object called {taken!r} exists. Delete it, or give another as to=."))
+        if (refusal := self.no_room(len(by_name))) is not None:
+            return refusal
+        for group in groups:
+            if command.clocks is not None and group.frozen is not None:
+                time_ns, expiry_time_ns = command.clocks
+                group.frozen.shift = Clocks(state.time_ns - time_ns, self._calls.expiry_time_ns - expiry_time_ns)
+            state.objects.add_group(group)
+        state.note_holders(groups)
+        copy, (family_name, key_text) = by_name[command.name], split_name(command.name)
+        if (family := state.objects.find(family_name)) is not None and family.is_family and not copy.info.is_family:
+            copy.info = replace(copy.info, family=family.object_id, key_text=key_text)
+        for record in records:
+            if record.info.name is None:
+                state.keepers.begin_unkept(record.info.object_id)
+        cause = "has copied it from an earlier state, and it is not loaded yet"
+        object_ids = tuple(record.info.object_id for record in by_name.values())
+        self._quarantines.begin(FaultRecord(object_ids, "restore()", cause, kind=FaultKind.UNPICKLING))
+        return value(copy.info)
+
+    def delete(self, command: Delete) -> Answer:
+        """Delete an object, and the nameless objects that only it referred to. A family goes with its keys."""
+        advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
+        info = self._calls.state.objects.info(command.object_id)
+        is_key = info is not None and bool(info.key_text)
+        if is_key:  # The holder's release would reach the key's next object, and free another caller's grant.
+            advice = "Even force=True does not delete the object of a key then: end the holder with kill_session"
+        if (is_key or not command.force) and (held := self._if_held(command.object_id, advice, is_key=is_key)):
+            return held
+        if not (records := self._calls.state.objects.with_keyed(command.object_id)):
+            return no_such_id(command.object_id)
+        if command.keeps_name:
+            family = records.pop(0)
+            family.info = replace(family.info, is_closed=True)
+        self._delete(object_ids := [] if command.is_trial else [each.info.object_id for each in records])
+        self._collect(object_ids)
+        return value(None)
+
+    def keep(self, command: Keep) -> None:
+        """Record which nameless objects a process has handles of."""
+        keepers, session, what = self._calls.state.keepers, command.session, command.what
+        holds = command.holds or keepers.kept_by(session)
+        if what is Keeping.LETS_GO:
+            self._collect(keepers.let_go(session, holds))
+        elif what is Keeping.FOR_GOOD:
+            keepers.forget([hold.object_id for hold in holds])
+        elif what is Keeping.GOES_ON:
+            keepers.move(command.last_session, session)
+        else:
+            keepers.add(session, holds, is_giving=what is Keeping.GIVES)
+
+    def process_ended(self, session_id: int) -> None:
+        """Delete the nameless objects that only the process of this session had handles of."""
+        self._collect(self._calls.state.keepers.end(session_id))
+
+    def _create(self, session: Session, seq: int, command: Create) -> Answer:
+        calls, objects = self._calls, self._calls.state.objects
+        existing = None if command.name is None else objects.find(command.name)
+        if existing is not None:
+            return self._answer_for_existing(existing, command)
+        family_name, key_text = split_name(command.name or "")
+        if (family := objects.find(family_name)) is not None and family.is_family:
+            text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
+            return refuse(ObjectExists(text))
+        if (refusal := self.no_room()) is not None:
+            return refusal
+        context = CallContext(calls, session.id, seq, command.owner, 0)
+        answer = objects.create(context, command)
+        error = self.after_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
+        if error is None and command.name is None:
+            calls.state.keepers.begin(session.id, context.object_id)
+        return error or answer
+
+    def after_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
+        """Clean up after a constructor that has raised ``error``, or has begun to wait. Return its error, if any."""
+        calls = self._calls
+        waiter = session.parked.get(context.seq)
+        if waiter is not None:
+            calls.withdraw((waiter,))
+            calls.state.objects.delete(context.object_id)
+            calls.cancel_timers_of(context.object_id)
+            return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
+        if error is not None:
+            calls.cancel_timers_of(context.object_id)
+            self._collect((context.object_id,))
+        return error
+
+    def _if_held(self, object_id: int, advice: str, *, is_key: bool = False) -> Answer | None:
+        """Return a refusal if somebody holds a grant of the object or of one of its keys, and None otherwise.
+
+        With ``is_key``, a caller counts as a holder until it has tried to release, even if its ``ttl`` is over.
+        """
+        state = self._calls.state
+        in_use: dict[int, list[Primitive]] = {}
+        late: list[int] = []
+        for session in state.sessions.values():
+            for primitive in chain.from_iterable(session.holdings.values()):
+                in_use.setdefault(primitive.object_id, []).append(primitive)
+                if is_key and primitive.object_id == object_id:
+                    late.append(session.id)
+        for record in state.objects.with_keyed(object_id):
+            for holder in chain(self._holders(record, in_use.get(record.info.object_id, [])), late):
+                text = f"{named(record.info)} is in use by {self._calls.describe(holder)}, so nothing was changed."
+                return refuse(ObjectHeld(f"{text} {advice}."))
+        return None
+
+    def _holders(self, record: Record, primitives: list[Primitive]) -> Iterator[int]:
+        """Yield the session of each holder of a grant of an object. Sessions hold these ``primitives`` of it."""
+        sessions, object_id, frozen = self._calls.state.sessions, record.info.object_id, record.group.frozen
+        if frozen is not None:  # Its primitives may not be loaded, so they cannot be asked.
+            for scope, primitive in () if frozen.new_ids else frozen.holdings:
+                session = sessions.get(scope.session)
+                is_alive = session is not None and scope.task not in session.ended_tasks
+                if is_alive and object_id_of(primitive) == object_id:
+                    yield scope.session
+            return
+        if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
+            primitives += (record.instance, *record.instance._lenders())
+        yield from (held.owner.session for each in primitives for held in each._held()[1])
+
+    def no_room(self, more: int = 1) -> Answer | None:
+        """Return a refusal if so many new objects would exceed ``max_objects``, else None."""
+        count, limit = len(self._calls.state.objects), self._config.max_objects
+        if count + more <= limit:
+            return None
+        text = f"There are {count} objects in the ensemble, and max_objects is {limit}."
+        return refuse(Overloaded(f"{text} Delete some with concoord.delete(...)."))
+
+    def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
+        if existing.is_family != command.is_family:
+            what = "a family, made by keyed()" if existing.is_family else "one object, not a family"
+            return refuse(ObjectExists(f"{command.name!r} exists, and is {what}. Use another name."))
+        if existing.is_closed:
+            return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
+        if existing.ensembles != command.ensembles:
+            return refuse(other_list(command.name, existing.ensembles, command.ensembles))
+        if not command.get_if_exists:
+            text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
+            return refuse(ObjectExists(text))
+        if other := self._calls.state.objects.other_origin(existing.name or "", command.origin):
+            text = f"The object called {command.name!r} is a {other}, not a {command.origin}. Use another name."
+            return refuse(ObjectExists(text))
+        return value(existing)
+
+    def drop_as_new(self) -> None:
+        """Delete the objects for keys that have become as new in this slot, unless other objects refer to them."""
+        calls = self._calls
+        objects, touched, calls.touched = calls.state.objects, calls.touched, {}
+        for object_id in touched:
+            record = objects.record(object_id)
+            if record is None or not record.info.key_text:
+                continue
+            if len(record.group.objects) > 1:
+                self._collect((object_id,), lost=0)
+            elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
+                self._forget_key(record.info)
+                objects.delete(object_id)
+
+    def expire(self, object_ids: Collection[int]) -> None:
+        """Delete idle objects of keys, and the nameless objects that only they referred to."""
+        objects = self._calls.state.objects
+        one_of_each = {objects[each].group: each for each in object_ids}
+        self._delete(object_ids)
+        self._collect(one_of_each.values(), lost=len(object_ids))
+
+    def _forget_key(self, info: ObjectInfo) -> None:
+        state = self._calls.state
+        if info.family in state.rounds:
+            state.rounds[info.family].called.pop(info.object_id, None)
+
+    def _is_as_new(self, object_id: int) -> bool:
+        """Return whether an object is that of a key, and the key's next call may as well get a new one."""
+        state = self._calls.state
+        new = state.objects.new_of(object_id)
+        # A call that waits for a guard in the same group may have the key among its arguments.
+        if new is None or object_id in state.n_parked_in or state.objects.may_be_ready(object_id):
+            return False
+        if state.keys.has_any(object_id):
+            state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
+        mark(object_id, f"{type(new).__name__}._is_as_new", FaultKind.HOOK)
+        with entered(self._calls.own_context()):
+            is_as_new = not state.keys.has_any(object_id) and bool(state.objects[object_id].instance._is_as_new(new))
+        if is_as_new and getattr(new, "_GETS_ITEMS_BACK", False) and object_id in map(object_id_of, state.revocable()):
+            self._calls.touch_later(object_id, _ACKNOWLEDGED_NS)
+            return False
+        return is_as_new
+
+    def _is_kept(self, object_id: int) -> bool:
+        return self._calls.state.keepers.is_kept(object_id) and not self._is_as_new(object_id)
+
+    def _collect(self, object_ids: Iterable[int], lost: int = 1) -> None:
+        """Delete the objects that have become unreachable because ``object_ids`` lost their handles or were deleted."""
+        state = self._calls.state
+        garbage: dict[int, None] = {}
+        for object_id in object_ids:
+            group = state.objects.group(object_id)
+            if group is not None and object_id not in garbage and not self._quarantines.has_kept_calls(object_id):
+                found = state.objects.garbage(self._calls.own_context(), group, self._is_kept, lost)
+                garbage.update(dict.fromkeys(found))
+        self._delete(garbage)
+
+    def _delete(self, object_ids: Collection[int]) -> None:
+        state, deleted = self._calls.state, set()
+        waiters = self._waiters_in(set(filter(state.objects.record, object_ids)))
+        for object_id in object_ids:
+            mark(object_id, "__del__", FaultKind.FINALIZER)
+            if is_suspended(self._calls, object_id):
+                self._calls.cancel_timers_of(object_id)
+            if (info := state.objects.info(object_id)) is not None and info.key_text:
+                self._forget_key(info)
+            state.rounds.pop(object_id, None)
+            if state.objects.delete(object_id):
+                deleted.add(object_id)
+        if deleted:
+            self._quarantines.tidy()
+            state.keepers.forget(deleted)
+            state.keys.forget(deleted)
+            self._fail_waiters(waiters, "The object was deleted while this call waited in it.")
+            self._calls.drop_alarms_of_deleted(len(deleted))
+
+    def _waiters_in(self, object_ids: Collection[int]) -> list[Waiter]:
+        """Return the waiting calls of these objects, and other calls that wait in their queues.
+
+        A ``MultiLock`` calls only its first lock, but waits in all. It must not be granted a lock that is gone.
+        """
+        state = self._calls.state
+        sessions = () if state.n_parked_in.keys().isdisjoint(object_ids) else state.sessions.values()
+        waiters = [w for session in sessions for w in session.parked.values() if w.object_id in object_ids]
+        for record in filter(None, map(state.objects.usable, sorted(object_ids))):
+            if state.rules_version > RULES_0_1 and issubclass(type(record.instance), Primitive):
+                waiters += filter(self._calls.waits, chain.from_iterable(record.instance._wait_queues()))
+        return list(dict.fromkeys(waiters))
+
+    def _fail_waiters(self, waiters: list[Waiter], why: str) -> None:
+        """Answer waiting calls with ``NoSuchObject``."""
+        calls, gone = self._calls, refuse(NoSuchObject(why))
+        calls.withdraw(waiters)
+        for waiter in waiters:
+            calls.keep(calls.state.sessions[waiter.session], waiter.seq, gone)

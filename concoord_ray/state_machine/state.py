@@ -1,0 +1,296 @@
+"""The replicated state: everything that the state machine carries from one slot to the next.
+
+To add a field that MessagePack can store, declare it in ``_PlainState``; snapshots then contain it. Any other field
+goes into ``ReplicatedState`` without a default, so that ``from_stored`` has to say where it comes from.
+
+Sessions and timers refer to things inside objects, such as waiters and held locks. ``tables.groups`` calls these things
+*targets*. The stored state has a ``TargetKey`` in place of each.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Any
+
+import msgspec
+
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.clocks import SKEW_NS
+from concoord_ray.protocol.commands import RULES_0_1, Batch, FaultRecord, HandleRef, Outcome
+from concoord_ray.protocol.intervals import Intervals, Ranges
+from concoord_ray.state_machine.reply_digests import SlotReplies
+from concoord_ray.state_machine.tables.deadlines import Deadlines
+from concoord_ray.state_machine.tables.families import Rounds
+from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Stub
+from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
+
+#: The id of an object, and the index of a target in the data of that object's group.
+TargetKey = tuple[int, int]
+
+
+class QuarantineCase(msgspec.Struct, array_like=True):
+    """The record of one quarantined object: its fault record, and the calls that it has yet to replay."""
+
+    #: The fault record, without its list of objects, which may be long.
+    fault: FaultRecord
+    #: The key of the incident that has calls to replay for this object; 0 if there is none.
+    incident: int = 0
+    #: The number of calls to replay. A call that involves several objects is counted for only one of them.
+    calls: int = 0
+    #: Objects with the same component are resumed together. Objects have the same component if they are in one frozen
+    #: group, or one kept call involves them both. The number is the id of the object at fault, unless kept calls have
+    #: joined several groups.
+    component: int = 0
+
+
+class Incident(msgspec.Struct, array_like=True):
+    """A stretch of the log that could not be replayed for some objects, and a snapshot of the state before it."""
+
+    snapshot: bytes
+    batches: list[Batch] = []
+    fault_records: list[FaultRecord] = []
+
+
+class QuarantineState(msgspec.Struct, array_like=True):
+    """The state that ``state_machine.quarantine`` works on."""
+
+    #: By the id of the quarantined object.
+    cases: dict[int, QuarantineCase] = {}
+    #: By the slot at which the incident's stretch of the log ends, which is ``FaultRecord.answered_below``.
+    incidents: dict[int, Incident] = {}
+    #: Fault records that were applied at the slot of their fault. Each stays here until the later slot whose batch
+    #: contains it is executed.
+    pending: list[FaultRecord] = []
+
+
+class _PlainState(msgspec.Struct, kw_only=True):
+    """The fields that snapshots store as they are."""
+
+    ensemble: str
+    #: Every slot below this one is executed.
+    next_slot: int = 0
+    #: Ensemble time, and the wall time of ``concoord.now()``. Only the stamps of batches move them (Rule R13).
+    time_ns: int = 0
+    wall_ns: int = 0
+    next_session: int = 1
+    #: The highest fencing token so far.
+    last_token: int = 0
+    #: The numbers of acceptors and replicas that the last ``Resize`` asked for, and its slot. None and -1 if there was
+    #: no ``Resize``.
+    size: Size | None = None
+    resized_slot: int = -1
+    #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
+    stop_sign: bytes = b""
+    quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
+    #: The highest ``Batch.rules_version`` so far.
+    rules_version: int = msgspec.field(default=RULES_0_1, name="edition")
+    #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless release 0.1.0 has executed slots of this state.
+    expiry_offset_ns: int = 0
+    #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
+    entropy: bytes = b""
+    #: The methods of users' classes that have run since the last ``DigestReport``, by object id, and when to compare.
+    ran: dict[int, dict[str, None]] = {}
+    compare_at_ns: int | None = None
+    #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
+    kept_until_ns: dict[str, int] = {}
+    #: For each family with ``idle_ttl`` that has objects, by its id.
+    rounds: dict[int, Rounds] = {}
+    #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and guarded calls have no entry. They
+    #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
+    lead_ns: int = 0
+    group_leads_ns: dict[int, int] = {}
+    #: By slot, the replies whose digests the leader has yet to log.
+    unchecked: dict[int, SlotReplies] = {}
+
+
+class _StoredSession(msgspec.Struct, array_like=True):
+    id: int
+    nonce: int
+    ttl_ns: int
+    description: str
+    last_slot: int
+    #: Outcome, payload and grants of each answer, by seq.
+    answers: dict[int, tuple[Outcome, bytes, list[TargetKey]]]
+    acknowledged: Ranges
+    parked: dict[int, TargetKey]
+    ended_tasks: list[str]
+    #: The held primitives, by Ray task.
+    holdings: dict[str, list[TargetKey]]
+
+
+class StoredState(_PlainState, kw_only=True):
+    """The state without its objects, as a snapshot stores it. The defaults are the state of a new ensemble."""
+
+    sessions: list[_StoredSession] = []
+    ended_sessions: tuple[dict[int, tuple[Ranges, Ranges]], bool] = msgspec.field(default_factory=lambda: ({}, False))
+    #: The ended sessions that held nothing and waited for nothing.
+    idle_sessions: list[int] = []
+    keepers: tuple[list[int], list[tuple[int, HandleRef, bool]]] = msgspec.field(default_factory=lambda: ([], []))
+    #: Each timer with its deadline, in the order in which they come due.
+    timers: list[tuple[int, TargetKey]] = []
+    #: The grants of parked calls, each list with the session and seq of its call.
+    grants: list[tuple[int, int, list[TargetKey]]] = []
+    #: The idempotency keys, the oldest first.
+    keys: list[UsedKey] = []
+    waiting_keys: list[WaitingKey] = []
+
+
+class ReplicatedState(_PlainState, kw_only=True):
+    """The state of one ensemble at one slot."""
+
+    #: ``state_machine.snapshot`` stores the objects, group by group.
+    objects: ObjectTable
+    sessions: dict[int, Session]
+    ended_sessions: EndedSessions
+    keepers: Keepers
+    timers: Deadlines
+    #: The grants of calls that have no answer yet, by session and seq.
+    grants: dict[tuple[int, int], list[RevocableGrant]]
+    keys: KeyTable
+    waiting_keys: WaitingKeys
+
+    # Indexes and totals, which follow from the fields above and are not stored.
+    #: The id of each session, by the nonce with which its client opened it.
+    session_of_nonce: dict[int, int]
+    #: The number of parked calls: in all, and by object, so that a deletion seldom has to search all sessions.
+    n_parked: int
+    n_parked_in: Counter[int]
+    #: The size of the unacknowledged answers of all sessions.
+    kept_bytes: int
+    #: The frozen groups in which a session holds something. ``note_holders`` updates the list.
+    frozen_with_holders: list[Group]
+    #: For each object id, why this process could not load that object from a snapshot. An object stays listed until a
+    #: fault record has frozen it, and no entry may execute while any is listed.
+    unreadable: dict[int, str]
+
+    @property
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and timers into groups."""
+        return InboundReferences(self.sessions, self.timers, self.grants)
+
+    def set_clocks(self, batch: Batch) -> None:
+        """Move the clocks to the stamps of a batch, and take the time that has passed off the leads."""
+        passed_ns, wall_passed_ns = batch.stamp_ns - self.time_ns, batch.wall_ns - self.wall_ns
+        if passed_ns > 0:
+            self.time_ns = batch.stamp_ns
+        # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
+        if wall_passed_ns > 0 or (wall_passed_ns < -SKEW_NS and self.rules_version != RULES_0_1):
+            self.wall_ns = batch.wall_ns
+        if passed_ns > 0 and wall_passed_ns > 0:
+            left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
+            self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
+            if self.group_leads_ns and left_ns < 0:
+                self.group_leads_ns = {key: ns + left_ns for key, ns in self.group_leads_ns.items() if ns > -left_ns}
+
+    def note_holders(self, groups: Iterable[Group]) -> None:
+        """Update ``frozen_with_holders``, the list of frozen groups in which a session holds something.
+
+        The groups already in the list are checked again, and ``groups`` are the candidates to add.
+        """
+        groups = (*self.frozen_with_holders, *groups)
+        self.frozen_with_holders = [each for each in groups if each.codes and each.frozen and each.frozen.holdings]
+
+    def has_grants(self, session: Session) -> bool:
+        """Return whether a session holds anything, also in a frozen group."""
+        frozen = (group.frozen for group in self.frozen_with_holders if group.objects)
+        holders = (scope.session for each in frozen if each is not None for scope, _ in each.holdings)
+        return bool(session.holdings) or session.id in holders
+
+    def revocable(self) -> Iterator[RevocableGrant]:
+        """Yield the grants that a cancellation could still undo."""
+        answered = (each.grants for session in self.sessions.values() for each in session.answers.values())
+        return chain.from_iterable(chain(answered, self.grants.values()))
+
+    def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
+        """Return the state, without its objects, in the form that a snapshot stores.
+
+        Each reference to something inside an object, such as a waiter or a held lock, is replaced by its ``key_of``.
+        """
+        return StoredState(
+            **_plain_fields(self),
+            sessions=[_stored_session(each, key_of) for each in self.sessions.values()],
+            ended_sessions=self.ended_sessions.stored(),
+            idle_sessions=list(self.ended_sessions.idle),
+            keepers=self.keepers.stored(),
+            timers=[(each.deadline_ns or 0, key_of(each)) for each in self.timers.live()],
+            grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
+            keys=list(self.keys),
+            waiting_keys=list(self.waiting_keys),
+        )
+
+    @classmethod
+    def from_stored(cls, stored: StoredState, objects: ObjectTable) -> ReplicatedState:
+        """Rebuild the state from the result of ``to_stored``.
+
+        Each reference to something inside an object is a ``Stub`` until that object's group is loaded.
+        """
+        stubs: dict[TargetKey, Any] = {}
+
+        def stub_of(key: TargetKey) -> Any:
+            return stubs.get(key) or stubs.setdefault(key, Stub(*key))
+
+        sessions = {each.id: _restored_session(each, stub_of) for each in stored.sessions}
+        timers, ended, keepers = Deadlines(), EndedSessions(), Keepers()
+        for deadline_ns, key in stored.timers:
+            timer = stub_of(key)
+            timer.deadline_ns = deadline_ns
+            timers.set(timer)
+        ended.restore(*stored.ended_sessions)
+        ended.idle = dict.fromkeys(stored.idle_sessions)
+        keepers.restore(*stored.keepers)
+        n_parked_in = Counter(object_id for each in stored.sessions for object_id, _ in each.parked.values())
+        state = cls(
+            **_plain_fields(stored),
+            objects=objects,
+            sessions=sessions,
+            ended_sessions=ended,
+            keepers=keepers,
+            timers=timers,
+            grants={(session, seq): list(map(stub_of, keys)) for session, seq, keys in stored.grants},
+            keys=KeyTable(stored.keys),
+            waiting_keys=WaitingKeys(stored.waiting_keys),
+            session_of_nonce={session.nonce: session.id for session in sessions.values()},
+            n_parked=n_parked_in.total(),
+            n_parked_in=n_parked_in,
+            kept_bytes=sum(session.kept_bytes for session in sessions.values()),
+            frozen_with_holders=[],
+            unreadable={},
+        )
+        state.note_holders(objects.groups())
+        return state
+
+
+def _plain_fields(state: _PlainState) -> dict[str, Any]:
+    return {name: getattr(state, name) for name in _PlainState.__struct_fields__}
+
+
+def _stored_session(session: Session, key_of: Callable[[Any], TargetKey]) -> _StoredSession:
+    return _StoredSession(
+        session.id,
+        session.nonce,
+        session.ttl_ns,
+        session.description,
+        session.last_slot,
+        {seq: (each.outcome, each.payload, list(map(key_of, each.grants))) for seq, each in session.answers.items()},
+        session.acknowledged.ranges(),
+        {seq: key_of(waiter) for seq, waiter in session.parked.items()},
+        list(session.ended_tasks),
+        {scope.task: list(map(key_of, held)) for scope, held in session.holdings.items()},
+    )
+
+
+def _restored_session(stored: _StoredSession, stub_of: Callable[[TargetKey], Any]) -> Session:
+    session = Session(stored.id, stored.nonce, stored.ttl_ns, stored.description)
+    session.last_slot, session.acknowledged = stored.last_slot, Intervals(stored.acknowledged)
+    for seq, (outcome, payload, grants) in stored.answers.items():
+        session.keep(seq, Answer(outcome, payload, tuple(map(stub_of, grants))))
+    session.parked = {seq: stub_of(key) for seq, key in stored.parked.items()}
+    session.ended_tasks = dict.fromkeys(stored.ended_tasks)
+    for task, held in stored.holdings.items():
+        session.holdings[Scope(stored.id, task)] = dict.fromkeys(map(stub_of, held))
+    return session

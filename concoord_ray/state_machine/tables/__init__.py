@@ -1,0 +1,24 @@
+"""The parts of the replicated state: objects, their groups and their code, sessions and deadlines.
+
+Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
+it a class is its module and name (``pickling.class_resolution``). A snapshot (``state_machine.snapshot``) keeps three
+things apart:
+
+- The **core**, in MessagePack, has sessions, timers, idempotency keys, and the names of objects. Waiters and held
+  primitives are inside objects, so the core has only indexes into their groups' data.
+- The **code** (``user_code``) has each version of a user's class once, with all that it reaches. Only this depends on
+  the version of Python.
+- The ``group_data`` are one pickle for each group, which refers to code by name, and to our classes by tag
+  (``protocol.tags``).
+
+A group that cannot be loaded keeps its bytes, and one that cannot be pickled is quarantined. An ``upgrade`` writes a
+group's data, loads them with the new code, runs ``migrate`` on that copy, and swaps it in; after a change of Python it
+starts from the bytes. Golden files are in ``tests/formats``.
+
+A family is a named object with the code of its class, whose instance keeps only the constructor's arguments
+(``families``). A handle ``users[17]`` refers to the family's id and the key, never to an object's id. Its call
+lists the keys that it needs, and ``state_machine.families`` creates the missing objects just before the call. A read
+that finds none is sent again through the log. After each slot, ``state_machine.lifecycle`` asks the objects that were
+touched whether they are as new. One that is counts as an object without a handle: it is deleted at once if it is alone
+in its group, and otherwise when nothing refers to it.
+"""

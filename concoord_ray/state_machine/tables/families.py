@@ -1,0 +1,106 @@
+"""The state of a family: what it needs to create the object for a key.
+
+A family is a named object with the code and methods of its class, but its instance is a ``Blueprint``. So it is
+created, found, stored and quarantined like any other object. ``state_machine.families`` has the rules for its keys.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from typing import Any
+
+import msgspec
+
+from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_1, RULES_0_2
+from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.context import Primitive, current
+from concoord_ray.runtime.safe_repr import identity, read_signature
+
+#: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
+_IMMUTABLE = PLAIN_TYPES | {object}
+
+
+class Rounds(msgspec.Struct, array_like=True):
+    """When the objects of a family with ``idle_ttl`` were last called. ``state_machine.idle_keys`` has the rules."""
+
+    length_ns: int
+    #: The present round: its earliest end, its first slot, and its number.
+    end_ns: int
+    first_slot: int
+    number: int = 0
+    #: The round of each object's last call in the log, by object id.
+    called: dict[int, int] = {}
+    #: The idle objects that the next slots will delete.
+    overdue: list[int] = []
+
+
+@stored("Blueprint", version=2)
+class Blueprint:
+    """The arguments with which each object of a family is constructed."""
+
+    idle_ttl_s: float | None = None
+    #: The rules version by whose rules it was prepared.
+    rules_version = RULES_0_1
+    #: By key text, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
+    #: new if it is like an unused one of its own blueprint.
+    earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
+
+    def __init__(self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], shared: list[Any]) -> None:
+        """``shared`` are the replicated objects in the arguments. Raises what ``prepare`` raises."""
+        self._args = args
+        self._kwargs = kwargs
+        self.shared = shared
+        #: An instance that is never called, for ``Primitive._is_as_new``. None if the objects stay until deleted.
+        self.new: Any = None
+        #: Whether an object of the present class was found to be picklable. The others are constructed alike.
+        self.is_checked = False
+        self.prepare(cls)
+
+    def __repr__(self) -> str:
+        return "<family>"
+
+    def prepare(self, cls: type) -> None:
+        """Prepare to construct objects of ``cls``. Raises TypeError if its constructor does not take the arguments."""
+        self.new, self.is_checked, self.rules_version = None, False, current().effects.rules_version
+        for each in dict.fromkeys(self.earlier.values()):
+            with contextlib.suppress(TypeError, ValueError):  # If the class refuses them, their objects stay.
+                each.prepare(cls)
+        is_ours, says_when_new = cls.__module__.startswith(f"{PACKAGE}."), _says_when_new(cls, self.rules_version)
+        if not self.shared and (says_when_new or (is_ours and self.rules_version > RULES_0_2)):
+            new = self.construct(cls)
+            # A map that begins with items cannot tell whether it still has them.
+            self.new = new if says_when_new and (not is_ours or new._is_as_new(new)) else None
+            return
+        # Any other constructor may have effects, such as timers, so it runs only for a key.
+        try:
+            read_signature(cls).bind(*self._args, **self._kwargs)
+        except TypeError as error:
+            raise TypeError(f"{cls.__name__}() does not take the family's arguments: {error}") from None
+        except ValueError:  # A subclass of a builtin may have no signature.
+            pass
+
+    def replace(self, old: Blueprint, key_texts: list[str]) -> None:
+        """Take the place of ``old``, which has constructed the objects for ``key_texts``, or remembers what has."""
+        earlier, old.earlier, self.idle_ttl_s = old.earlier, {}, old.idle_ttl_s
+        self.earlier = {each: born for each in key_texts if (born := earlier.get(each, old)).new is not None}
+
+    def construct(self, cls: type) -> Any:
+        """Return a new instance. It gets its own copy of each argument, except for replicated objects."""
+        args, kwargs = self._args, self._kwargs
+        if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
+            kept = (*self.shared, *(each for each in (*args, *kwargs.values()) if type(each) is object))
+            args, kwargs = copy.deepcopy((args, kwargs), {identity(each): each for each in kept})
+        return cls(*args, **kwargs)
+
+
+def _says_when_new(cls: type, rules_version: int) -> bool:
+    """Return whether a class answers ``Primitive._is_as_new`` for all of its state.
+
+    A user's subclass may have state that its base does not know of, so an inherited answer does not count.
+    """
+    if rules_version <= RULES_0_2 and not getattr(cls, "_WAS_DROPPED_IN_0_2", False):
+        return False
+    if getattr(cls, "_is_as_new", Primitive._is_as_new) is Primitive._is_as_new:
+        return False
+    return "_is_as_new" in vars(cls) or cls.__module__.startswith(f"{PACKAGE}.")

@@ -1,0 +1,656 @@
+"""Pickle and unpickle the data of one group, without its code.
+
+The data are a series of pickles that share one memo:
+
+1. (instances by object id, guard queues by object id, targets of inbound references), and then the
+   ``Record.caches`` by object id, if there are any;
+2. any number of (object, attributes), if ``_OutOfOrder`` wrote the data;
+3. the instances of deleted objects that are still referred to, by object id.
+
+Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
+way are the **exports** of the ``Code``. A reference is one of:
+
+- ``("class", version id, "module:Class", fields)``
+- ``("part", name)``: a function, or the value of a variable; see ``user_code.Parts``
+- ``("globals", name)``: the globals of a function that a method has created
+"""
+
+from __future__ import annotations
+
+import copyreg
+import marshal
+import pickle
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property, partial
+from types import CodeType, FunctionType, MethodType
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+from typing_extensions import override
+
+from concoord_ray.errors import StorageError
+from concoord_ray.pickling.class_resolution import ClassTable
+from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
+from concoord_ray.pickling.code_versions import PYTHON, OtherPython, fields_of
+from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, is_too_deep, runs_to_restore
+from concoord_ray.pickling.values import Makers, Unpickler
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import (
+    Alarm,
+    CallContext,
+    Effects,
+    KeepsTimes,
+    Primitive,
+    ReadOnlyEffects,
+    Waiter,
+    entered,
+)
+from concoord_ray.runtime.guards import GuardQueue
+from concoord_ray.runtime.limits import deep_stack
+from concoord_ray.runtime.methods import static
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
+from concoord_ray.state_machine.tables.user_code import Code, Library, Parts, StoredCode, state_in_code
+
+Reference = tuple[Any, ...]
+#: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
+_Exports = dict[int, tuple[bytes, Reference]]
+_NEW: Any = vars(copyreg)["__newobj__"]
+
+
+class Loaded(NamedTuple):
+    """The unpickled data of a group."""
+
+    #: By object id, including deleted objects.
+    instances: dict[int, Any]
+    #: The guard queues by object id, for the objects in which calls wait for a ``@when`` guard.
+    guards: dict[int, GuardQueue]
+    targets: list[Any]
+    caches: dict[int, Any]
+
+
+class Reached(NamedTuple):
+    """The replicated objects, primitives and classes that some objects of a group refer to, even indirectly."""
+
+    objects: set[int]
+    #: The ids of the objects whose primitives were reached.
+    through_primitives: set[int]
+    #: The classes that are not in the group's code.
+    classes: list[type]
+
+
+@stored("supplied")
+def _supplied(what: str, *args: Any) -> Any:
+    """Stand in, inside a pickle, for a value that is stored elsewhere, such as a class.
+
+    This function never runs: a ``Reader`` replaces it by ``Reader._supply``.
+    """
+    raise pickle.UnpicklingError(f"only a ``Reader`` can supply the {what}")
+
+
+@stored("bound")
+def _bound(instance: Any, name: str) -> MethodType:
+    """Restore a bound method by its name, so that it runs the new code after an upgrade."""
+    function = getattr(type(instance), name, None)
+    return MethodType(function if callable(function) else partial(_removed, name), instance)
+
+
+@stored("removed")
+def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
+    raise AttributeError(f"an upgrade has removed the method {name!r} of {type(instance).__name__}")
+
+
+def removed_method(callback: Any) -> str:
+    """Return the name of the method that a callback calls if an upgrade has removed that method, else ""."""
+    while type(callback) in (MethodType, partial):
+        if type(callback) is partial and callback.func is _removed:
+            return str(callback.args[0])
+        callback = callback.__func__ if type(callback) is MethodType else callback.func
+    return ""
+
+
+class _Output:
+    """The output file of a pickler, reused for one group after another.
+
+    Each write updates the executor's marker in shared memory, so that the replica does not mistake slow pickling for a
+    hang.
+    """
+
+    def __init__(self) -> None:
+        self.data = ChunkedBytes()
+        self.object_id = 0
+
+    def write(self, chunk: bytes) -> int:
+        mark(self.object_id, "__getstate__", FaultKind.PICKLING)
+        return self.data.write(chunk)
+
+
+class _Input(ChunkedReader):
+    """The input file of an unpickler.
+
+    Each large read updates the executor's marker in shared memory, which restarts the replica's timeout for hangs.
+    """
+
+    __slots__ = ("object_id",)
+    object_id: int
+
+    @override
+    def read(self, size: int, /) -> bytes:
+        if size > 8:  # Not the first bytes of a frame.
+            mark(self.object_id, "__setstate__")
+        return super().read(size)
+
+
+class _DataPickler(StatePickler):
+    """Pickles the data of one group after another.
+
+    The classes, functions and variables in ``exports`` belong to the code, so only references to them are written.
+    """
+
+    def __init__(self, writer: Writer) -> None:
+        self._output = _Output()
+        super().__init__(self._output)
+        self._writer = writer
+        self._runs_to_restore: dict[type, bool] = {}
+        self._by_name: dict[int, tuple[Any, Any]] = {}
+        #: The records of the group's objects, and the ids of its deleted objects, by the identity of their instances.
+        self._records: dict[int, Record] = {}
+        self._deleted: dict[int, int] = {}
+        self.exports: _Exports = {}
+        #: Whether unpickling the most recently written data runs user code.
+        self.restores_itself = False
+        #: The replicated objects, including deleted ones, that the most recently written data contain, by object id.
+        self.reached: dict[int, Any] = {}
+        #: The ids of the objects whose primitives the most recently written data contain.
+        self.through_primitives: set[int] = set()
+        self.classes: list[type] = []
+
+    def write(self, group: Group, value: Any) -> ChunkedBytes:
+        """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
+        self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.objects))
+        self._records = {identity(record.instance): record for record in group.objects.values()}
+        alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
+        self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
+        self.restores_itself, self.reached, self.through_primitives = False, {}, set()
+        try:
+            self.dump(value)
+            self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
+        finally:
+            self.memo: Any = {}  # ``clear_memo`` would take as long as for the largest group so far.
+            self._memories.clear()
+        return self._output.data
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        kind, at = type(obj), identity(obj)
+        if at in self._by_name:
+            return self._by_name[at][1]
+        if at in self.exports:
+            return _supplied, ("code", *self._reference(at))
+        if obj is self._writer.effects:
+            return _supplied, ("effects",)
+        if kind is CodeType:
+            return _supplied, ("bytecode", self._writer.bytecode.get(at, obj.co_name), PYTHON, marshal.dumps(obj))
+        if kind is MethodType and type(obj.__func__) is FunctionType:
+            if static(type(obj.__self__).__mro__, obj.__name__)[1] is obj.__func__:
+                return _bound, (obj.__self__, obj.__name__)
+        elif issubclass(kind, (type, FunctionType)):
+            return self._reduce_function_or_class(obj)
+        elif issubclass(kind, Primitive):
+            self.through_primitives.add(obj.object_id)
+        if kind not in self._runs_to_restore:
+            self._runs_to_restore[kind] = runs_to_restore(obj)
+        self.restores_itself |= self._runs_to_restore[kind]
+        reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
+        if at in self._deleted:
+            self.reached[self._deleted[at]] = obj
+        elif at in self._records:
+            self.reached[self._records[at].info.object_id] = obj
+            if reduced is NotImplemented and kind not in self.dispatch_table:
+                return _reduce_object(self._records[at])
+        return reduced
+
+    def _reference(self, at: int) -> tuple[bytes, Reference]:
+        code_id, (kind, name, *_) = self.exports[at]
+        if kind == "part":
+            self._writer.referred[code_id][name] = None
+        return self.exports[at]
+
+    def _reduce_function_or_class(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        if type(obj) is not FunctionType:
+            self.classes.append(obj)
+        elif copies_function(reduced) and identity(obj.__globals__) in self.exports:
+            # A function that a method has created keeps sharing the method's globals.
+            reduced = with_globals(reduced, _Globals(*self.exports[identity(obj.__globals__)]))
+        if reduced is NotImplemented or len(reduced) == 2:
+            self._by_name[identity(obj)] = obj, reduced
+        else:
+            self.restores_itself |= runs_to_restore(obj)
+        return reduced
+
+
+class _Globals(NamedTuple):
+    """Pickles as a reference to a dict of globals in a ``Code``."""
+
+    code_id: bytes
+    reference: Reference
+
+    def __reduce__(self) -> Any:
+        return _supplied, ("code", *self)
+
+
+def _reduce_object(record: Record) -> Any:
+    """Reduce a replicated object without naming its class.
+
+    An upgrade can then change the class of this object, while other objects of the same class keep theirs.
+    """
+    reduced = record.instance.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    make, args, *state = reduced
+    whose = record.info.object_id, record.code.id
+    if make is _NEW and args[0] is record.code.cls:
+        return _supplied, ("new", *whose, *args[1:]), *state
+    return (_supplied, ("call", *whose, *args), *state) if make is record.code.cls else reduced
+
+
+class _CollectionPickler(_DataPickler):
+    """A ``_DataPickler`` that also writes references to lists, dicts and sets that belong to the code.
+
+    ``reducer_override`` never sees these types, so this class uses ``persistent_id``, which is three times as slow.
+    """
+
+    def persistent_id(self, obj: Any) -> Any:
+        return self._reference(identity(obj)) if identity(obj) in self.exports else None
+
+
+class _OutOfOrder(_CollectionPickler):
+    """Pickles all instances first and their attributes later, except for instances that define how they are restored.
+
+    Pickle normally recurses, and sets an object's attributes only after it has restored everything that they refer to.
+    That fails in two cases. A linked list of a few hundred items exceeds Python's stack. And if two objects with their
+    own ``__hash__`` are each a key in a dict of the other, one is hashed before it has its attributes.
+
+    This pickler handles both, but is several times slower. It writes the attributes as further pickles of (object,
+    state). An instance with its own ``__hash__`` gets its hashable attributes at once, since the hash may need them.
+    """
+
+    def __init__(self, writer: Writer) -> None:
+        super().__init__(writer)
+        self._later: deque[tuple[Any, Any]] = deque()
+
+    def dump(self, obj: Any) -> None:
+        super().dump(obj)
+        while self._later:
+            super().dump(self._later.popleft())
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        kind: Any = type(obj)
+        is_member = identity(obj) in self._records
+        if (reduced is not NotImplemented and not is_member) or not self._can_wait(kind):
+            return reduced
+        make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        if state is None:
+            return reduced
+        self._later.append((obj, state))
+        now = None if kind.__hash__ in (object.__hash__, None) else _hashable(state)
+        return make, args, now, *contents
+
+    def _can_wait(self, kind: Any) -> bool:
+        if issubclass(kind, (type, FunctionType)) or kind in self.dispatch_table or hasattr(kind, "__setstate__"):
+            return False
+        return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
+
+
+def _halves(state: Any) -> tuple[Any, Any]:
+    """Split a pickled state into its ``__dict__`` part and its ``__slots__`` part. A missing part is None."""
+    return state if isinstance(state, tuple) else (state, None)
+
+
+def _hashable(state: Any) -> Any:
+    attributes, slots = (
+        {name: value for name, value in (half or {}).items() if type(value).__hash__ is not None}
+        for half in _halves(state)
+    )
+    return attributes or None, slots
+
+
+def fill(obj: Any, state: Any) -> None:
+    """Set an object's state as pickle does."""
+    attributes, slots = _halves(state)
+    if attributes:
+        vars(obj).update(attributes)
+    for name, value in (slots or {}).items():
+        setattr(obj, name, value)
+
+
+class _StoredCodePickler(StatePickler):
+    """Pickles a ``Code``.
+
+    Raises TypeError if the code refers to a group's state, because a restore would turn that reference into a separate
+    copy.
+    """
+
+    def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
+        super().__init__(file)
+        self.restores_itself = False
+        self._is_of_group = is_of_group
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if self._is_of_group(obj):
+            raise state_in_code("a class attribute or global", obj)
+        if type(obj) not in self._ordinary:
+            self.restores_itself = self.restores_itself or runs_to_restore(obj)
+        return super().reducer_override(obj)
+
+
+class _DroppingData(DroppingPickler, _OutOfOrder):
+    """Pickles as much of a group's data as can be pickled."""
+
+    @override
+    def _may_drop(self, obj: Any) -> bool:
+        return identity(obj) not in self._records
+
+
+class _DroppingCode(DroppingPickler, _StoredCodePickler):
+    """Pickles as much of a ``Code`` as can be pickled."""
+
+
+class Writer:
+    """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use.
+
+    With ``drops=True``, a method writes None in place of values such as generators, instead of failing. It then skips
+    the check that the result can be unpickled.
+    """
+
+    def __init__(self, library: Library, effects: Effects) -> None:
+        self.effects = effects
+        #: The names of the functions and variables that the data refer to, by the id of their ``Code``.
+        self.referred: dict[bytes, dict[str, None]] = {}
+        #: The name that ``Parts`` gives to each bytecode object, by identity.
+        self.bytecode: dict[int, str] = {}
+        #: The type of each value that was dropped.
+        self.dropped: list[type] = []
+        self._reader = Reader(library, effects)
+        self._exports: dict[tuple[Code, ...], _Exports] = {}
+        self._with_collections: set[Code] = set()
+        self._plain, self._for_collections = _DataPickler(self), _CollectionPickler(self)
+
+    def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
+        """Pickle a group's data. Raises SnapshotFailed.
+
+        If unpickling the data would run user code, this also unpickles the data once, to check that they load.
+        """
+        try:
+            value = _contents(group.objects, targets)
+            return self._pickle(_DroppingData(self.dropped, self), group, value) if drops else self._write(group, value)
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise failure(error, _instances(group), _timers(group, targets)) from error
+
+    def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
+        """Return all that can be reached from the objects ``roots`` and from ``targets``.
+
+        ``targets`` are the group's waiters, grants and so on that sessions and deadlines refer to. Raises whatever
+        pickling raises.
+        """
+        pickler = _OutOfOrder(self)
+        self._pickle(pickler, group, _contents({each: group.objects[each] for each in roots}, targets))
+        return Reached(set(pickler.reached), pickler.through_primitives, pickler.classes)
+
+    def _write(self, group: Group, value: Any) -> ChunkedBytes:
+        self._exports_of(group.codes)
+        pickler = self._plain if self._with_collections.isdisjoint(group.codes) else self._for_collections
+        data = None
+        try:
+            data = self._pickle(pickler, group, value)
+            if pickler.restores_itself:
+                self._reader.load(group, data)
+        except Exception as error:
+            if isinstance(error, MemoryError) or (data is None and not is_too_deep(error)):
+                raise
+            pickler = _OutOfOrder(self)
+            data = self._pickle(pickler, group, value)
+            if pickler.restores_itself:
+                self._reader.load(group, data)
+        return data
+
+    def _pickle(self, pickler: _DataPickler, group: Group, value: Any) -> ChunkedBytes:
+        mark(next(iter(group.objects)), "__getstate__", FaultKind.PICKLING)
+        pickler.exports = self._exports_of(group.codes)
+        with deep_stack(), saving(self.effects):
+            return pickler.write(group, value)
+
+    def _exports_of(self, codes: tuple[Code, ...]) -> _Exports:
+        if codes not in self._exports:
+            exports = self._exports[codes] = {}
+            for code in reversed(codes):
+                parts = self._reader.parts(code)
+                self.referred.setdefault(code.id, {})
+                if any(type(each) in (list, dict, set, bytearray) for each in parts.values.values()):
+                    self._with_collections.add(code)
+                self.bytecode.update((identity(each), name) for name, each in parts.bytecode.items())
+                names = {identity(each): name for name, each in code.all_names().items()}
+                references = [
+                    *((each, ("globals", name)) for name, each in parts.namespaces.items()),
+                    *((each, ("part", name)) for name, each in parts.shareable()),
+                    *(
+                        (each, ("class", id_, names.get(identity(each), ""), fields_of(each)))
+                        for id_, each in code.classes.items()
+                    ),
+                ]
+                exports.update((identity(each), (code.id, reference)) for each, reference in references)
+        return self._exports[codes]
+
+    def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
+        """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
+
+        The copies are of the variables that have changed, and of everything that the data written so far refer to. With
+        these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
+        """
+        parts, stored = self._reader.parts(code), code.stored
+        changed = parts.changed(stored, self.effects.rules_version)
+        copies = dict(stored.copies)
+        pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
+        pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
+        for name in (*changed, *self.referred[code.id]):
+            with deep_stack(), saving(self.effects):
+                copies[name] = bytes(pickler.write(user, parts.values[name]))
+        return msgspec.structs.replace(stored, changed=changed, copies=copies)
+
+    def write_code(
+        self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False
+    ) -> StoredCode:
+        """Return a ``Code`` as a snapshot stores it. Call this after the data of all groups are written.
+
+        Raises SnapshotFailed, which blames ``user``, a group that uses the code.
+        """
+        if code.cls is None:
+            return code.stored
+        mark(next(iter(user.objects)), "__getstate__", FaultKind.PICKLING)
+        pickled = ChunkedBytes()
+        pickler = (
+            _DroppingCode(self.dropped, pickled, is_of_group) if drops else _StoredCodePickler(pickled, is_of_group)
+        )
+        try:
+            with deep_stack(), saving(self.effects):
+                pickler.dump((code.cls, list(code.classes.values())))
+            if pickler.restores_itself and not drops:
+                ClassTable({}).load(bytes(pickled))
+            return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=bytes(pickled))
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise failure(error, _instances(user)) from error
+
+
+def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
+    guards = {object_id: record.guards for object_id, record in records.items() if record.guards._wait_queues()}
+    contents = {object_id: record.instance for object_id, record in records.items()}, guards, list(targets)
+    caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
+    return (*contents, caches) if caches else contents
+
+
+def _instances(group: Group) -> list[tuple[Any, Any]]:
+    return [(record.info, record.instance) for record in group.objects.values()]
+
+
+def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]]]:
+    by_id: dict[int, list[Alarm]] = {}
+    for target in targets:
+        if type(target) is Alarm:
+            by_id.setdefault(object_id_of(target), []).append(target)
+    return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
+
+
+class _Pickling(ReadOnlyEffects):
+    """The effects for user code that runs while data are pickled, unpickled or compared. It must not change anything.
+
+    Each replica does that at other moments, so its own clocks would change the state, as when a cache drops its expired
+    entries in ``__setstate__``. The wall clock is therefore the state's, and the monotonic clock is at its beginning.
+    """
+
+    def __init__(self, effects: Effects) -> None:
+        super().__init__(effects, is_in_log=False)
+        self.on_user_code, self.lead_ns = lambda _: None, lambda _: 0  # type: ignore[method-assign]
+
+    @property
+    @override
+    def time_ns(self) -> int:
+        return 0 if self.is_sandboxed else self._effects.time_ns
+
+    @property
+    @override
+    def wall_ns(self) -> int:
+        return self._effects.wall_ns if self.is_sandboxed else self._refuse("ask for the time")
+
+    @override
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"__getstate__ and __setstate__ cannot {what}: they run outside the log")
+
+
+def loading(effects: Effects, object_id: int) -> entered:
+    """Return the context in which to unpickle a group. Primitives created in that context belong to ``object_id``."""
+    return entered(CallContext(_Pickling(effects), 0, 0, "", object_id))
+
+
+def saving(effects: Effects) -> AbstractContextManager[object]:
+    """Return the context in which to pickle or compare objects. It has the same clocks as ``loading``."""
+    return loading(effects, 0) if effects.is_sandboxed else nullcontext()
+
+
+def _made_by(unpickler: Any) -> Iterable[Any]:
+    """Return the objects that an unpickler has made, each once."""
+    return {identity(each): each for each in unpickler.memo.copy().values()}.values()
+
+
+class Reader:
+    """Loads the data of groups with the code that they were written with."""
+
+    def __init__(self, library: Library, effects: Effects) -> None:
+        self._library = library
+        self._effects = effects
+        self._parts: dict[Code, Parts] = {}
+        self._table = ClassTable(library.by_id)
+        self._object_id = 0
+        #: ``Frozen.new_ids`` and ``Frozen.shift`` of the data that are being loaded.
+        self._new_ids: dict[int, int] = {}
+        self._shift: Clocks | None = None
+
+    @cached_property
+    def _makers(self) -> Makers:
+        return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
+
+    def parts(self, code: Code) -> Parts:
+        """Return the functions and variables of a loaded ``Code``."""
+        if code not in self._parts:
+            self._parts[code] = Parts(code.classes.values())
+        return self._parts[code]
+
+    def load_code(self, group: Group, code: Code) -> None:
+        """Load a ``Code`` before the groups that use it.
+
+        ``group`` is one of those groups, and gets the blame if loading crashes the executor.
+        """
+        object_id = next(iter(group.objects))
+        mark(object_id, "__setstate__")
+        with loading(self._effects, object_id):
+            self._library.load(code)
+
+    def load(self, group: Group, data: ChunkedBytes) -> Loaded:
+        """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
+        if not len(data):
+            raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
+        self._object_id = next(iter(group.objects))
+        frozen = group.frozen if data is group.data else None
+        self._new_ids, self._shift = ({}, None) if frozen is None else (frozen.new_ids, frozen.shift)
+        mark(self._object_id, "__setstate__")
+        with loading(self._effects, self._object_id):
+            self._prepare(group)
+            (instances, guards, targets, *caches), deleted = self._unpickle(data)
+        by_id = self._by_new_id
+        return Loaded(by_id({**instances, **deleted}), by_id(guards), targets, by_id(dict(*caches)))
+
+    def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
+        return {self._new_ids.get(object_id, object_id): each for object_id, each in by_id.items()}
+
+    def _prepare(self, group: Group) -> None:
+        for code in group.codes:
+            if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
+                self._library.load(code)
+
+    def _unpickle(self, data: ChunkedBytes) -> tuple[Any, dict[int, Any]]:
+        file = _Input(data, 0)
+        file.object_id = self._object_id
+        unpickler = self._unpickler(file, self._makers)
+        value = unpickler.load()
+        while type(following := unpickler.load()) is tuple:
+            fill(*following)
+        for each in _made_by(unpickler) if self._new_ids else ():
+            if issubclass(type(each), (Primitive, Waiter)):
+                object.__setattr__(each, "object_id", self._new_ids.get(each.object_id, self._object_id))
+            if self._shift is not None and issubclass(type(each), KeepsTimes):
+                each._shift_times(self._shift)
+        return value, following
+
+    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        return Unpickler(file, makers, self._resolve)
+
+    def _supply(self, what: str, *args: Any) -> Any:
+        if what == "effects":
+            return self._effects
+        if what == "code":
+            return self._resolve(*args)
+        if what == "bytecode":
+            name, python, marshalled = args
+            return marshal.loads(marshalled) if python == PYTHON else self._recompiled(name, python)
+        cls = self._class_of(self._new_ids.get(args[0], args[0]), args[1])
+        return cls.__new__(cls, *args[2:]) if what == "new" else cls(*args[2:])
+
+    def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
+        raise OtherPython(f"the function {name}", python)
+
+    def _class_of(self, object_id: int, code_id: bytes) -> Any:
+        return self._library.load(self._library.codes[code_id]).cls
+
+    def _resolve(self, code_id: bytes, reference: Reference) -> Any:
+        code, kind, name = self._library.codes[code_id], reference[0], reference[1]
+        if code.cls is None:
+            self._library.load(code)
+        if kind == "class":
+            return code.classes[name]
+        if kind == "globals":
+            return self.parts(code).namespaces[name]
+        values = self.parts(code).values
+        if name not in values:  # Other objects have changed the variable while this group was frozen.
+            values[name] = self._unpickle(ChunkedBytes.of(code.stored.copies[name]))[0]
+        return values[name]

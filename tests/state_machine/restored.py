@@ -1,0 +1,59 @@
+"""A log whose second state machine is restored from snapshots of the first."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.protocol.commands import RULES_VERSION, Batch, Entry, encode_message
+from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import Log, describe
+
+
+class RestoredLog(Log):
+    """``restore`` gives the second state machine a snapshot of the first. Both must go on alike."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.batches: list[bytes] = []
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        raised = tuple((each.slot, each.objects[0]) for each in self.applied.raised)
+        stamped = Batch(
+            self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, rules_version=RULES_VERSION
+        )
+        batch = encode_message(replace(stamped, applied_below=len(self.batches), replied=tuple(self.applied.replied)))
+        outcomes = []
+        for machine in self.machines:
+            machine.apply(len(self.batches), batch)
+            outcomes.append(machine.take_applied())
+        self.batches.append(batch)
+        self.applied, other = outcomes
+        assert comparable(self.applied.replies) == comparable(other.replies)
+        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": []}  # No state.
+        assert replace(self.applied, **local) == replace(other, **local)
+        return self.applied.replies
+
+    def restore(self) -> Applied:
+        self.machines[1] = StateMachine("here")
+        self.machines[1].restore(self.machines[0].snapshot())
+        assert self.machines[1].state.unreadable == {}
+        return self.machines[1].take_applied()
+
+
+class AlwaysRestoredLog(RestoredLog):
+    """Restores the second state machine before every slot."""
+
+    def decide(self, *entries: Entry) -> list[Reply]:
+        self.restore()
+        return super().decide(*entries)
+
+
+def comparable(replies: list[Reply]) -> list[tuple[int, int, str]]:
+    """Return replies in a form that can be compared: their bytes differ, since tracebacks are not kept in snapshots,
+    and shared values are pickled differently.
+    """
+    return [(reply.session, reply.seq, describe(reply)) for reply in replies]
