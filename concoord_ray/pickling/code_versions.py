@@ -53,7 +53,7 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, nested_code,
 from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.tracebacks import own_constants
-from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_2
+from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_2, RULES_0_3
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
 from concoord_ray.runtime.methods import without_additions
@@ -100,12 +100,17 @@ class CommandCache:
 
     Results for plain arguments are in ``entries``, and all objects of a class share them, as they share a global. Other
     arguments, such as ``self``, may be the state of an object. Their results are in the ``Record.caches`` of the object
-    that was called. A result that no snapshot could hold is remembered only until the end of its command.
+    that was called. A result that no snapshot could hold is remembered only until the end of its command. If that
+    shows only later, ``group_data.Writer.sweep`` drops it.
     """
 
     #: A hash of the function and of all that it uses, so that an upgrade keeps the results unless that was edited. It
     #: is None for a cache that a method has made, and empty for one that was sent by release 0.2.0 or earlier.
     version: bytes | None = b""
+    #: How often ``cache_clear`` was called. Each object forgets its results when it next finds another number here.
+    clears = 0
+    #: Whether a sweep has dropped a result. The cache then stores no new ones, or it might fail every snapshot.
+    was_swept = False
     __wrapped__: Callable[..., Any]
 
     def __init__(self, function: Callable[..., Any], maxsize: int | None = 128, typed: bool = False) -> None:
@@ -117,7 +122,7 @@ class CommandCache:
 
     def __reduce__(self) -> Any:
         """Leave out what ``reduce_cache`` adds: it is no part of the version of a class."""
-        state = {name: value for name, value in vars(self).items() if name not in ("entries", "version")}
+        state = {name: value for name, value in vars(self).items() if name not in ("entries", "version", "clears")}
         return _new_cache, (), {**state, "_cached": None, "_command": None}
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -133,7 +138,7 @@ class CommandCache:
             key = key[0]
         entries = self.entries if is_shared or self.version is None else self._of_object(call)
         result = entries.get(key, _MISSING)
-        if result is NotImplemented or (result is _MISSING and not call.effects.may_store()):
+        if result is NotImplemented or (result is _MISSING and (self.was_swept or not call.effects.may_store())):
             return self._of_command()(*args, **kwargs)
         if result is _MISSING:
             result = self.__wrapped__(*args, **kwargs)
@@ -150,7 +155,13 @@ class CommandCache:
         return self if instance is None else MethodType(self, instance)
 
     def _of_object(self, call: CallContext) -> OrderedDict[Any, Any]:
-        return call.effects.caches(call.object_id).setdefault(self.version, OrderedDict())
+        caches = call.effects.caches(call.object_id)
+        if caches.get((self.version, "clears"), 0) != self.clears:
+            if not call.effects.may_store():
+                return OrderedDict()
+            caches[self.version], caches[self.version, "clears"] = OrderedDict(), self.clears
+        entries: OrderedDict[Any, Any] = caches.setdefault(self.version, OrderedDict())
+        return entries
 
     def _of_command(self) -> Any:
         command = executing()
@@ -180,10 +191,11 @@ class CommandCache:
         return {"maxsize": self._parameters[0], "typed": self._parameters[1]}
 
     def cache_clear(self) -> None:
-        """Forget the shared results, and those of the object that was called."""
+        """Forget the shared results, and those of all objects."""
         self._cached = None
         if (call := executing()) is not None and call.effects.may_store():
             self.entries.clear()
+            self.clears += call.effects.rules_version > RULES_0_3 and self.version is not None
             self._of_object(call).clear()
 
 
@@ -229,7 +241,7 @@ def reduce_cache(given: Any, *, is_state: bool) -> Any:
     cache = replicable(given)
     make, args, state = cache.__reduce__()
     if is_state:
-        state["version"] = cache.version if cache is given else None
+        state["version"], state["clears"] = cache.version if cache is given else None, cache.clears
         state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
     elif type(cache.__wrapped__) is FunctionType:
         state["version"] = hashlib.blake2b(b"".join(sorted(_Graph(cache.__wrapped__).reached_by(0)))).digest()[:16]

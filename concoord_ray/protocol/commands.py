@@ -74,6 +74,8 @@ class FaultKind(IntEnum):
     HOOK = 6
     #: A method that has run to its end, but has replied otherwise than on the leader (Rule R25).
     REPLY = 7
+    #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
+    CACHE = 8
 
 
 class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):

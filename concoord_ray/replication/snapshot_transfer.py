@@ -512,7 +512,7 @@ class StateKeeping:
                     self._tell_of(divergence)
         elif isinstance(message, Divergence):
             self._remember(message)
-        elif isinstance(message, FaultRecord) and source == self._replica.me:
+        elif isinstance(message, FaultRecord) and (source == self._replica.me or message.kind is FaultKind.CACHE):
             self.fault_records.report(message)
         elif isinstance(message, FaultRecord):
             # A follower's snapshot has failed, maybe only on its node. Try one here.

@@ -35,7 +35,7 @@ from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import NOOP, FaultRecord, Reading
+from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
@@ -573,6 +573,10 @@ class ReplicaRole(MessageHandler):
             # Drop this snapshot. Calls of ``snapshot`` keep waiting, for one of the right state.
             self._perform()
             return
+        if isinstance(taken, Snapshot) and taken.faults and taken.faults[-1].kind is FaultKind.CACHE:
+            # A sweep may end the other faults too. At the end of the log none is needed, since no call follows.
+            is_last = self._service is not None and self._service.replica.view.is_last
+            taken = taken._replace(faults=taken.faults[:-1] if is_last else taken.faults[-1:])
         if isinstance(taken, SnapshotFailed):
             self._snapshot_failed(str(taken), ())
         elif taken.faults and taken.slot >= self._fault_record_slot:  # Otherwise the next attempt may succeed at once.
@@ -605,7 +609,7 @@ class ReplicaRole(MessageHandler):
             logger.warning("%s: %s", self.messenger.me, failure)
         self._snapshot_not_before_s = now_s + SNAPSHOT_RETRY_S
         service.state.failed(failure, faults, now_s)
-        if faults:
+        if faults and faults[0].kind is not FaultKind.CACHE:
             self._snapshot_store.preserve()
 
     def _executed(self, applied: Applied | None, reads: list[Reply | Reading]) -> None:

@@ -10,7 +10,6 @@ hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
 from __future__ import annotations
 
 import sys
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
 from operator import attrgetter
@@ -476,7 +475,7 @@ class Effects(Protocol):
     def may_store(self) -> bool:
         """Return whether a cache of ``functools`` may store a result now. A read may raise NeedsLog instead."""
 
-    def caches(self, object_id: int) -> dict[bytes | None, OrderedDict[Any, Any]]:
+    def caches(self, object_id: int) -> dict[Any, Any]:
         """Return the ``Record.caches`` of an object."""
 
     def can_snapshot(self, value: Any) -> bool:

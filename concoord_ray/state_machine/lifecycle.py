@@ -20,6 +20,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
     RULES_0_1,
+    RULES_0_3,
     Construct,
     Create,
     Delete,
@@ -110,7 +111,10 @@ class Lifecycle:
             return self._calls.note_error(command.object_id, "the upgrade", error)
         for each in records[:_COMPARED_KEYS]:
             note_run(self._calls.state, each.info.object_id, "migrate")
-        return value(self._calls.state.objects.info(command.object_id))
+        answer = value(self._calls.state.objects.info(command.object_id))
+        if self._calls.rules_version > RULES_0_3:
+            self.drop_as_new(each.info.object_id for each in records)
+        return answer
 
     def reinstate(self, command: Reinstate) -> Answer:
         """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
@@ -266,11 +270,10 @@ class Lifecycle:
             return refuse(ObjectExists(text))
         return value(existing)
 
-    def drop_as_new(self) -> None:
-        """Delete the objects for keys that have become as new in this slot, unless other objects refer to them."""
-        calls = self._calls
-        objects, touched, calls.touched = calls.state.objects, calls.touched, {}
-        for object_id in touched:
+    def drop_as_new(self, object_ids: Iterable[int]) -> None:
+        """Delete those of these objects that are of keys and as new, unless other objects refer to them."""
+        objects = self._calls.state.objects
+        for object_id in object_ids:
             record = objects.record(object_id)
             if record is None or not record.info.key_text:
                 continue

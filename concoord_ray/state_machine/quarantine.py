@@ -2,6 +2,7 @@
 
 A fault record takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
 
+- Caches lose the results that no snapshot can hold (``tables.group_data``).
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
 - The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
@@ -30,6 +31,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     RULES_0_2,
+    RULES_0_3,
     Batch,
     Call,
     Command,
@@ -63,6 +65,7 @@ from concoord_ray.state_machine.quarantine_modes import (
     thaw,
 )
 from concoord_ray.state_machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
+from concoord_ray.state_machine.tables.group_data import Writer
 from concoord_ray.state_machine.tables.groups import Record, object_id_of
 from concoord_ray.state_machine.tables.object_table import ObjectTable, no_such_id, raised, refuse, value
 from concoord_ray.state_machine.tables.sessions import Answer
@@ -211,7 +214,11 @@ class Quarantines:
             is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(fault.objects[0])
             may_refuse = is_own and self._refusal is None and not fault.keeps_calls
             n_ids = len(getattr(command, "family_keys", ())) + isinstance(command, Create)
-            if len(fault.objects) == 1 and 0 <= fault.objects[0] - objects.next_id < n_ids:
+            if fault.kind is FaultKind.CACHE:
+                writer = Writer(objects.library, self._calls)
+                for group in filter(None, map(objects.group, fault.objects)):
+                    writer.sweep(group)
+            elif len(fault.objects) == 1 and 0 <= fault.objects[0] - objects.next_id < n_ids:
                 self._creation_at_fault = fault
             elif may_refuse and (fault.is_missing_code or type(command) is not Call):
                 self._refusal = _refusal(fault, command)
@@ -404,7 +411,8 @@ class Quarantines:
                 raise _cannot(command.object_id, FaultKind.REPLAY, "unpickling", why)
         if rest and (error := self._objects.upgrade(self._calls.own_context(), rest, command)) is not None:
             return error
-        self._calls.touched.update(dict.fromkeys(by_id))
+        if self._calls.rules_version <= RULES_0_3:  # An upgrade counted as a call of each key.
+            self._calls.touched.update(dict.fromkeys(by_id))
         self._thaw(command.object_id, quarantined)
         for case in frozen:
             spoilt = None if case.component in by_id else self._objects.record(case.component)

@@ -61,6 +61,9 @@ _GAPS_IN_HEADER = 16
 _GAP_CHARACTERS = 1000
 #: ``FaultRecord.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
 REFUSED = "pickling"
+#: One fault record has at most this many groups swept, since calls wait meanwhile.
+_SWEPT_GROUPS = 1000
+_SWEPT = "has cached a result that cannot be pickled. That is dropped, and new results are kept for one call only."
 _T = TypeVar("_T")
 
 
@@ -125,7 +128,10 @@ _decode_core = msgspec.msgpack.Decoder(_Core).decode
 
 
 class Written(NamedTuple):
-    """A snapshot's bytes, and a fault for each group that is not frozen and would not load from those bytes."""
+    """A snapshot's bytes, and a fault for each group that is not frozen and would not load from those bytes.
+
+    A fault of the kind ``CACHE`` comes last. Its groups do load, but lack results that other replicas still have.
+    """
 
     data: ChunkedBytes
     faults: list[FaultRecord]
@@ -160,6 +166,8 @@ def write(
     head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps))
     encoded, pieces = encode_message(core), (piece for data in draft.data.values() for piece in data.pieces)
     faults = [fault for group, fault in draft.faults.items() if group.frozen is None]
+    if swept := draft.writer.swept:
+        faults.append(FaultRecord((*islice(swept, _SWEPT_GROUPS),), min(swept.values()), _SWEPT, kind=FaultKind.CACHE))
     return Written(ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *pieces)), faults)
 
 
@@ -216,7 +224,7 @@ class _Draft:
 
     def __init__(self, table: ObjectTable, effects: TableEffects, omit: Sequence[FaultRecord]) -> None:
         self._table = table
-        self._writer = Writer(table.library, effects)
+        self.writer = Writer(table.library, effects)
         #: For each group: (index, target) by the identity of the target.
         self._targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
         self._frozen: dict[Group, Frozen] = {}
@@ -247,7 +255,7 @@ class _Draft:
         data = group.data
         if data is None and group not in self.faults:
             targets = [target for _, target in self._targets.get(group, {}).values()]
-            data = self._as_far_as_possible(partial(self._writer.write, group, targets), [group])
+            data = self._as_far_as_possible(partial(self.writer.write, group, targets), [group])
         self.data[group] = data or ChunkedBytes()
         for code in group.codes if data else ():
             self._users.setdefault(code, []).append(group)
@@ -265,12 +273,12 @@ class _Draft:
             for group in groups:
                 blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
                 self.faults.setdefault(group, FaultRecord((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
-        self._writer.dropped.clear()
+        self.writer.dropped.clear()
         try:
             written = write(drops=True)
         except SnapshotFailed:
             written = None
-        if written is None or self._writer.dropped:  # Otherwise nothing is missing: only unpickling has failed.
+        if written is None or self.writer.dropped:  # Otherwise nothing is missing: only unpickling has failed.
             self._with_gaps.update(groups)
         return written
 
@@ -307,7 +315,7 @@ class _Draft:
 
         loaded = [group for group in users if group.data is None]
         stored = self._as_far_as_possible(
-            partial(self._writer.write_code, code, (loaded or users)[0], is_of_group), loaded
+            partial(self.writer.write_code, code, (loaded or users)[0], is_of_group), loaded
         )
         if stored is None:  # The data may refer to variables that the code, as it was last stored, does not have.
             self.data.update((group, ChunkedBytes()) for group in loaded)

@@ -51,6 +51,7 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     ExpireSession,
+    FaultKind,
     FaultRecord,
     Flush,
     Keep,
@@ -213,7 +214,8 @@ class StateMachine:
                     state.lead_ns += TICK_NS
             if touched := calls.touched:
                 marker.entry = AFTER_ENTRIES
-                self._lifecycle.drop_as_new()
+                calls.touched = {}
+                self._lifecycle.drop_as_new(touched)
                 self._idle_keys.end_slot(touched, batch.applied_below)
                 calls.touched.clear()
         except MissingCode as error:
@@ -539,7 +541,7 @@ class StateMachine:
     def snapshot(self, extra: bytes = b"") -> ChunkedBytes:
         """Return the bytes of a snapshot. Raises SnapshotFailed if a group that is not frozen cannot be pickled."""
         data, faults = self.save(extra)
-        if faults:
+        if faults and faults[0].kind is not FaultKind.CACHE:
             raise SnapshotFailed(str(faults[0]), faults[0].objects[0])
         return data
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import functools
 import gc
 import importlib
 import math
@@ -347,6 +348,37 @@ def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
         assert "crashed" in here.state(load=True).state.unreadable[bad]
         until(lambda: quarantined(here) == [{bad}])
         assert [each.object_id for each in here.state().quarantined] == [bad]
+
+
+class Tickets:
+    """Stores what it draws from a cached generator, so a replay must lose the generator where the leader has."""
+
+    def __init__(self) -> None:
+        self.drawn: list[int] = []
+
+    @staticmethod
+    @functools.cache
+    def _source() -> list[Iterator[int]]:
+        return []
+
+    def draw(self) -> list[int]:
+        source = self._source()
+        source += () if source else [(number for number in range(10**6))]
+        self.drawn.append(next(source[0]))
+        return self.drawn
+
+
+@SLOW
+def test_a_cached_value_that_gets_a_generator_is_dropped_and_costs_no_object(tmp_path: Path) -> None:
+    with members(replicas=3, storage=str(tmp_path), **QUICK) as here:
+        tickets = here.create(Tickets).object_id
+        until(lambda: call(here, tickets, "draw")[-2:] == [0, 0])
+        told = call(here, tickets, "draw")
+        assert not any(each.divergences for each in here.directory().members)
+        here.restart(Role.REPLICA)
+        assert call(here, tickets, "draw") == [*told, 0]
+        assert not any(quarantined(here))
+        assert not list(tmp_path.rglob("before-quarantine*"))
 
 
 class Spoilt:

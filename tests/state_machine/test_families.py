@@ -417,6 +417,34 @@ def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client:
     assert idle(log, 10) == ["all", "pair"]
 
 
+def test_an_upgrade_is_no_call_of_the_keys(log: JudgedLog, client: Client) -> None:
+    ask(client, workers := family(client, Worker, idle_ttl_s=8), 1, "add")
+    assert idle(log, 7) == ["all[1]"]
+    client.upgrade(workers, Fixed)
+    assert [len(idle(log, seconds)) for seconds in (2, 1)] == [1, 0]
+
+
+def test_a_key_that_an_upgrade_leaves_as_new_is_dropped(log: JudgedLog, client: Client) -> None:
+    class Total(Worker):
+        def _is_as_new(self, new: Worker) -> bool:
+            return self.total == new.total
+
+    workers = family(client, Worker)
+    assert [ask(client, workers, key, "add", key) for key in (0, 1)] == [0, 1]
+    client.upgrade(workers, Total)
+    assert names(log) == ["all", "all[1]"]
+
+
+def test_a_key_that_becomes_idle_among_kept_calls_can_be_resumed(log: JudgedLog, client: Client) -> None:
+    ask(client, workers := family(client, Worker, idle_ttl_s=8), 1, "add")
+    key, slot = id_of(log, "all[1]"), len(log.batches)
+    ask(client, workers, 1, "add")
+    assert idle(log, 12) == []
+    log.replay_with_fault(key, slot)
+    assert (result(client.ask(Resume(key))), log.quarantined()) == (None, set())
+    assert idle(log, 12) == []
+
+
 # Quarantine, upgrade and restore.
 
 

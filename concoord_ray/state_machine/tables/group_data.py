@@ -13,6 +13,13 @@ way are the **exports** of the ``Code``. A reference is one of:
 - ``("class", version id, "module:Class", fields)``
 - ``("part", name)``: a function, or the value of a variable; see ``user_code.Parts``
 - ``("globals", name)``: the globals of a function that a method has created
+
+**A cache never makes pickling fail.** A cache of ``functools`` refuses a result that cannot be pickled, but it tries
+only the beginning of a large one, and a method may change a result later. So a group that cannot be pickled is *swept*:
+its caches lose such results. Replicas take snapshots at different slots, and a result may be random or changed by
+calls. So a snapshot that has swept the cache of a function is not kept, and a fault record has all replicas sweep at
+one slot. That would never end for a ``cached_property``, or a cache that a method has made, since each new instance
+brings another. What a snapshot cannot hold of those is just left out, as by a ``__getstate__``.
 """
 
 from __future__ import annotations
@@ -23,9 +30,9 @@ import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from types import CodeType, FunctionType, MethodType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import msgspec
 from typing_extensions import override
@@ -33,12 +40,12 @@ from typing_extensions import override
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
-from concoord_ray.pickling.code_versions import PYTHON, OtherPython, fields_of
-from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, is_too_deep, runs_to_restore
+from concoord_ray.pickling.code_versions import PYTHON, CommandCache, LruCache, OtherPython, fields_of
+from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, fault_of, is_too_deep, runs_to_restore
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.protocol.commands import RULES_0_3, FaultKind
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import (
@@ -52,7 +59,7 @@ from concoord_ray.runtime.context import (
     entered,
 )
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.limits import deep_stack
+from concoord_ray.runtime.limits import deep_stack, or_nothing
 from concoord_ray.runtime.methods import static
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
@@ -62,6 +69,7 @@ Reference = tuple[Any, ...]
 #: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
 _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
+_T = TypeVar("_T")
 
 
 class Loaded(NamedTuple):
@@ -285,6 +293,7 @@ class _OutOfOrder(_CollectionPickler):
         self._later: deque[tuple[Any, Any]] = deque()
 
     def dump(self, obj: Any) -> None:
+        self._later.clear()  # The last attempt may have failed.
         super().dump(obj)
         while self._later:
             super().dump(self._later.popleft())
@@ -364,6 +373,47 @@ class _DroppingCode(DroppingPickler, _StoredCodePickler):
     """Pickles as much of a ``Code`` as can be pickled."""
 
 
+class _Sweeper(_OutOfOrder):
+    """Goes through values as a snapshot does, and drops from each cache that it meets what no snapshot can hold."""
+
+    def __init__(self, writer: Writer) -> None:
+        super().__init__(writer)
+        self.has_dropped = False
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        kind: Any = type(obj)
+        if kind is CommandCache:
+            self._writer.caches.setdefault(obj.version, {})[obj] = None
+            self.sweep(obj.version, obj.entries)
+        elif kind is LruCache and self._drops(obj):  # Python's own cache can only be cleared as a whole.
+            obj.cache_clear()
+        for name in _cached_properties(kind):
+            if self._drops(getattr(obj, "__dict__", {}).get(name)):
+                del vars(obj)[name]
+        return super().reducer_override(obj)
+
+    def sweep(self, version: bytes | None, entries: dict[Any, Any]) -> None:
+        """Sweep results of the caches that have this version. It is mostly enough to try them all at once."""
+        items = list(entries.items())
+        for key, _ in filter(self._drops, items) if fault_of(items, self._records) else ():
+            del entries[key]
+            for cache in () if version is None else self._writer.caches[version]:
+                cache.was_swept = True
+                self._writer.swept[self._output.object_id] = getattr(cache, "__qualname__", "A function")
+
+    def _drops(self, value: Any) -> bool:
+        mark(self._output.object_id, "__getstate__", FaultKind.PICKLING)
+        drops = (fault := fault_of([value], self._records)) is not None and not fault.is_depth
+        self.has_dropped |= drops
+        return drops
+
+
+@lru_cache
+def _cached_properties(cls: type) -> list[str]:
+    return [name for base in cls.__mro__ for name, it in vars(base).items() if issubclass(type(it), cached_property)]
+
+
 class Writer:
     """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use.
 
@@ -379,6 +429,11 @@ class Writer:
         self.bytecode: dict[int, str] = {}
         #: The type of each value that was dropped.
         self.dropped: list[type] = []
+        #: The functions whose caches have lost results in a ``sweep``, by the id of an object of the swept group.
+        self.swept: dict[int, str] = {}
+        #: The caches that sweeps have met, by their version, and the codes that they have gone through.
+        self.caches: dict[bytes | None, dict[CommandCache, None]] = {}
+        self._swept_codes: set[Code] = set()
         self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
         self._with_collections: set[Code] = set()
@@ -391,7 +446,10 @@ class Writer:
         """
         try:
             value = _contents(group.objects, targets)
-            return self._pickle(_DroppingData(self.dropped, self), group, value) if drops else self._write(group, value)
+            if not drops:
+                return self._retried(partial(self._write, group, value), group, targets)
+            self.sweep(group, targets)
+            return self._pickle(_DroppingData(self.dropped, self), group, value)
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
@@ -403,9 +461,33 @@ class Writer:
         ``targets`` are the group's waiters, grants and so on that sessions and deadlines refer to. Raises whatever
         pickling raises.
         """
-        pickler = _OutOfOrder(self)
-        self._pickle(pickler, group, _contents({each: group.objects[each] for each in roots}, targets))
+        pickler, value = _OutOfOrder(self), _contents({each: group.objects[each] for each in roots}, targets)
+        self._retried(partial(self._pickle, pickler, group, value), group, targets)
         return Reached(set(pickler.reached), pickler.through_primitives, pickler.classes)
+
+    def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
+        """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
+        if self.effects.rules_version <= RULES_0_3 or group.data is not None:
+            return False
+        sweeper, codes = _Sweeper(self), [code for code in group.codes if code not in self._swept_codes]
+        self._swept_codes.update(codes)
+        or_nothing(self._pickle, sweeper, group, ([each.instance for each in group.objects.values()], targets))
+        sweeper.exports = {}
+        with deep_stack(), saving(self.effects):
+            or_nothing(sweeper.write, group, [list(code.classes.values()) for code in codes])
+            for caches in (record.caches for record in group.objects.values() if record.caches):
+                for version in filter(self.caches.__contains__, caches):
+                    sweeper.sweep(version, caches[version])
+        return sweeper.has_dropped
+
+    def _retried(self, pickle_it: Callable[[], _T], group: Group, targets: Sequence[Any] = ()) -> _T:
+        """Return ``pickle_it()``. If that raises and a sweep drops something, try once more."""
+        try:
+            return pickle_it()
+        except Exception as error:  # User code may raise anything.
+            if isinstance(error, MemoryError) or not self.sweep(group, targets):
+                raise
+        return pickle_it()
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
         self._exports_of(group.codes)
@@ -464,7 +546,7 @@ class Writer:
         pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
         for name in (*changed, *self.referred[code.id]):
             with deep_stack(), saving(self.effects):
-                copies[name] = bytes(pickler.write(user, parts.values[name]))
+                copies[name] = bytes(self._retried(partial(pickler.write, user, parts.values[name]), user))
         return msgspec.structs.replace(stored, changed=changed, copies=copies)
 
     def write_code(
@@ -477,20 +559,22 @@ class Writer:
         if code.cls is None:
             return code.stored
         mark(next(iter(user.objects)), "__getstate__", FaultKind.PICKLING)
-        pickled = ChunkedBytes()
-        pickler = (
-            _DroppingCode(self.dropped, pickled, is_of_group) if drops else _StoredCodePickler(pickled, is_of_group)
-        )
         try:
-            with deep_stack(), saving(self.effects):
-                pickler.dump((code.cls, list(code.classes.values())))
-            if pickler.restores_itself and not drops:
-                ClassTable({}).load(bytes(pickled))
-            return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=bytes(pickled))
+            pickled = self._retried(partial(self._pickle_code, code, is_of_group, drops=drops), user)
+            return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=pickled)
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
             raise failure(error, _instances(user)) from error
+
+    def _pickle_code(self, code: Code, is_of_group: Callable[[Any], bool], *, drops: bool) -> bytes:
+        file = ChunkedBytes()
+        pickler = _DroppingCode(self.dropped, file, is_of_group) if drops else _StoredCodePickler(file, is_of_group)
+        with deep_stack(), saving(self.effects):
+            pickler.dump((code.cls, list(code.classes.values())))
+        if pickler.restores_itself and not drops:
+            ClassTable({}).load(bytes(file))
+        return bytes(file)
 
 
 def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:

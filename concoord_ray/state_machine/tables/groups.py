@@ -207,7 +207,8 @@ class Record:
     past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
-    #: The values that the object's calls have put into caches of ``functools``, by ``CommandCache.version``.
+    #: The values that the object's calls have put into caches of ``functools``, by ``CommandCache.version``; and
+    #: by (version, "clears"), the ``CommandCache.clears`` for which they hold.
     caches: dict[Any, Any] | None = None
     #: The ``@readonly`` methods that have run outside the log in this process. They are no part of the state.
     reads: tuple[str, ...] = ()

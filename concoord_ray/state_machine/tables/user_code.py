@@ -369,6 +369,7 @@ class Parts:
         if type(cache) is CommandCache and cache.version and self._is_new(identity(cache)):
             name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
             self._add_setter(name, partial(setattr, cache, "entries"))
+            self._add_setter(self._add(f"{name}.clears", cache.clears), partial(setattr, cache, "clears"))
             for key, result in cache.entries.items():
                 if identity(type(result)) not in PLAIN:
                     self._add(f"{name}[{key!r}]", result)
