@@ -51,6 +51,7 @@ from concoord_ray.api.ensemble import (
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
 from concoord_ray.caller.reference_counting import CountedReference
+from concoord_ray.client.call_sites import call_site, calling_line
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import gcs
@@ -72,6 +73,7 @@ from concoord_ray.pickling.code_versions import (
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
+from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import (
     OWN,
     About,
@@ -87,7 +89,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.protocol.lineage import lineage_of
-from concoord_ray.ray_private.worker import is_forked
+from concoord_ray.ray_private.worker import is_forked, own_job
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations
@@ -254,6 +256,7 @@ class ReplicatedClass(Generic[P, H_co]):
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         for name in ensembles:
             check_ensemble(used, name)
+        site = call_site(calling_line(), "", "", False, False)
         return Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
@@ -270,6 +273,7 @@ class ReplicatedClass(Generic[P, H_co]):
             family_keys=family_keys(used),
             idle_ttl_s=self._idle_ttl_s,
             ensembles=ensembles if len(ensembles) > 1 else (),
+            creator=Creator(own_job(), site.file, site.line),
         )
 
 

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, cast, get_origin, overload
 
+import msgspec
 import ray
 from msgspec.structs import replace
 
@@ -61,6 +62,7 @@ from concoord_ray.protocol.families import other_list
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.reports import (
+    ListedObject,
     ObjectReport,
     SessionUses,
     Uses,
@@ -471,7 +473,10 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
 
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
-    """Return the handle of an object that is given by name or handle."""
+    """Return the handle of an object that is given by name, id or handle."""
+    if type(target) is int:
+        connection, info = ask(or_default(ensemble), Lookup("", _positive(target)))
+        return Handle(connection.plan.name, connection.plan.ensemble, info)
     return target if isinstance(target, Handle) else get(target, namespace=namespace, ensemble=ensemble)
 
 
@@ -482,6 +487,12 @@ def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -
     """
     prefix, found = name_prefix(namespace), list_all(_reader(ensemble), ListObjects())
     return [name.removeprefix(prefix) for _, name in found if name.startswith(prefix)]
+
+
+def list_details(ensemble: str | None = None) -> list[ListedObject]:
+    """Return a row for every object, with or without a name, in order of creation."""
+    found = list_all(_reader(ensemble), ListObjects(unnamed=True, details=True))
+    return [msgspec.convert(row, ListedObject) for _, row in found]
 
 
 def _reader(ensemble: str | None) -> Callable[[Command], Any]:
@@ -509,13 +520,14 @@ def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100)
     return all_uses(_reader(ensemble), ListUses(_positive(limit), _positive(session)), decode_session_uses)
 
 
-def inspect(name: str, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
+def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
     """Return a report on one object: its class, methods, repr and size, its holders, waiters and deadlocks.
 
-    Its ``__repr__`` runs on the leader, as a ``@readonly`` method does. Raises NoSuchObject if no object has this name.
-    Linearizable, safe to retry.
+    In place of a name it takes an id, as ``concoord ls --all`` shows them. The object's ``__repr__`` runs on the
+    leader, as a ``@readonly`` method does. Raises NoSuchObject if there is no such object. Linearizable, safe to retry.
     """
-    report = decode_report(ask(or_default(ensemble), DescribeObject(checked_object_name(name), _positive(limit)))[1])
+    name, object_id = ("", _positive(name)) if type(name) is int else (checked_object_name(name), 0)
+    report = decode_report(ask(or_default(ensemble), DescribeObject(name, _positive(limit), object_id))[1])
     if not report.use.n_holders:
         return report
     found = find_deadlocks(decode_wait_graph(ask(or_default(ensemble), ListWaits())[1]).contended)
@@ -567,13 +579,13 @@ def _present_id(handle: Handle[Any]) -> int | None:
 
 
 def delete(
-    target: str | Handle[Any] | Typed | Family[Any],
+    target: str | int | Handle[Any] | Typed | Family[Any],
     *,
     force: bool = False,
     namespace: str | None = None,
     ensemble: str | None = None,
 ) -> None:
-    """Delete an object, given by name or handle. Waiting and later calls to it fail with NoSuchObject.
+    """Delete an object, given by name, id or handle. Waiting and later calls to it fail with NoSuchObject.
 
     Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
     same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with

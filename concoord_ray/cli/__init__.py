@@ -29,6 +29,7 @@ SUBCOMMANDS = {
     "resume": "cli.operate",
     "resize": "cli.operate",
     "drain": "cli.operate",
+    "delete": "cli.operate",
     "kill-session": "cli.operate",
     "shutdown": "cli.operate",
     "backup": "cli.saved_state",

@@ -34,7 +34,7 @@ from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.restart import count_nodes
 from concoord_ray.cluster.settings import config_of, parse, with_environment
 from concoord_ray.config import Config
-from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.logs import printable
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import MethodFlag
@@ -42,6 +42,7 @@ from concoord_ray.protocol.reports import (
     MOST_BYTES,
     Deadlock,
     Holder,
+    ListedObject,
     ObjectReport,
     ObjectUse,
     SessionUses,
@@ -64,6 +65,7 @@ _NODE_CHARACTERS = 8
 _TASK_CHARACTERS = 16
 #: So many deadlocks are printed, and so many waits of each; ``--json`` has all.
 _MOST_OF_DEADLOCKS = 10
+_OBJECT_HELP = "its name or its id, as 'concoord ls --all' shows them"
 
 #: How long ``init`` lets members catch up, before it warns of those that are missing.
 _SETTLING_S = 15.0
@@ -79,6 +81,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _add_ps,
         _add_inspect,
         _add_resume,
+        _add_delete,
         _add_resize,
         _add_drain,
         _add_kill_session,
@@ -349,14 +352,41 @@ def _add_ls(add: AddCommand) -> None:
         description="List the ensembles of the cluster; with --name, the named objects of that ensemble.",
     )
     parser.add_argument("--name", help="list the objects of this ensemble")
+    parser.add_argument(
+        "--all", action="store_true", help="list every object, also without a name: its id, class, age, job and line"
+    )
     add_options(parser)
 
 
 def _ls(options: argparse.Namespace) -> int:
     """Print the names of the ensembles, or of the objects of one."""
     connect(options.address)
-    show(options, partial(_names, options.name), _names_as_text, list)
+    if options.all:
+        show(options, partial(ensemble.list_details, options.name), details_as_text)
+    else:
+        show(options, partial(_names, options.name), _names_as_text, list)
     return 0
+
+
+def details_as_text(objects: list[ListedObject]) -> str:
+    """Return a table with a row for each object."""
+    rows = [("ID", "NAME", "CLASS", "AGE", "JOB", "CREATED AT")]
+    for each in objects:
+        age = "" if each.created_s is None else duration(time.time() - each.created_s)
+        line = f"{PurePath(each.file).name}:{each.line}" if each.file else ""
+        rows.append((str(each.object_id), each.name or "", each.class_name, age, each.job, line))
+    return "\n".join(columns(rows))
+
+
+def _meanings(options: argparse.Namespace) -> list[str | int]:
+    """Return what the argument OBJECT may mean: a name, an id, or both, if an object has a number as its name."""
+    text: str = options.object
+    if not text.removeprefix("#").isdecimal():
+        return [text]
+    with contextlib.suppress(NoSuchObject):
+        ensemble.get(text, ensemble=options.name)
+        return [text, int(text.removeprefix("#"))]
+    return [int(text.removeprefix("#"))]
 
 
 def _names(name: str | None) -> dict[str, bool]:
@@ -391,6 +421,24 @@ def _resume(options: argparse.Namespace) -> int:
     connect(options.address)
     ensemble.resume(options.object, discard_calls=options.discard_calls, ensemble=options.name)
     print(f"{options.object!r} answers calls.")
+    return 0
+
+
+def _add_delete(add: AddCommand) -> None:
+    parser = add("delete", _delete, help="delete an object", description="Delete an object, or a family with its keys.")
+    parser.add_argument("object", metavar="OBJECT", help=_OBJECT_HELP)
+    parser.add_argument("--force", action="store_true", help="even while somebody holds a lock or the like of it")
+
+
+def _delete(options: argparse.Namespace) -> int:
+    """Delete one object."""
+    connect(options.address)
+    target, *as_id = _meanings(options)
+    if as_id:
+        own = ensemble.get(options.object, ensemble=options.name).concoord_info().object_id
+        raise ConfigurationError(f"Write '#{own}' for the object called {target!r}, or '#{as_id[0]}' for that id.")
+    ensemble.delete(target, force=options.force, ensemble=options.name)
+    print(f"Object {target!r} is deleted.")
     return 0
 
 
@@ -527,7 +575,7 @@ def _add_inspect(add: AddCommand) -> None:
         description="Show one object: its class and where that comes from, its methods, size and repr, who holds it "
         "and who waits in it. Its __repr__ runs on the leader.",
     )
-    parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
+    parser.add_argument("object", metavar="OBJECT", help=_OBJECT_HELP)
     add_limit(parser)
     add_options(parser)
 
@@ -535,7 +583,7 @@ def _add_inspect(add: AddCommand) -> None:
 def _inspect(options: argparse.Namespace) -> int:
     """Print the report on one object."""
     connect(options.address)
-    look = partial(ensemble.inspect, options.object, ensemble=options.name, limit=options.limit)
+    look = partial(ensemble.inspect, _meanings(options)[0], ensemble=options.name, limit=options.limit)
     show(options, look, report_as_text, report_as_plain)
     return 0
 

@@ -39,6 +39,20 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_timeout: bool = False
 
 
+class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The job and the line that have created an object. Each is empty if it is unknown."""
+
+    #: As ``ray_private.worker.own_job`` names it.
+    job: str = ""
+    file: str = ""
+    line: int = 0
+
+
+def job_id_of(job: str) -> str:
+    """Return Ray's id of a job that is named as in ``Creator.job``."""
+    return job.rpartition("/")[2]
+
+
 @stored("BlockId")
 class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The block that a call belongs to. ``client.current_grant`` says which block that is."""

@@ -17,7 +17,7 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.paxos.messages import Member
-from concoord_ray.protocol.callers import BlockId, CallSite
+from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.tags import stored
@@ -368,6 +368,7 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     idle_ttl_s: float | None = None
     #: Becomes ``ObjectInfo.ensembles``. An existing family of this name must have the same.
     ensembles: tuple[str, ...] = ()
+    creator: Creator | None = None
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -498,6 +499,8 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     below: int = 0
     #: If this is the id of a family, the page has only the objects for its keys, with key texts in place of names.
     family: int = 0
+    #: Whether to return a ``reports.ListedObject`` in place of each name.
+    details: bool = False
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):
@@ -577,6 +580,8 @@ class DescribeObject(_Command, frozen=True, array_like=True, tag=15):
 
     name: str
     limit: int
+    #: If this is given, it counts instead of ``name``.
+    object_id: int = 0
 
 
 class EndSession(_Command, frozen=True, array_like=True, tag=16):

@@ -25,4 +25,8 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field or keyword counts only
 #: if it has another value than its default.
-ADDITIONS: dict[str, Addition] = {}
+ADDITIONS: dict[str, Addition] = {
+    "Create.creator": Addition("0.4.0", ""),
+    "DescribeObject.object_id": Addition("0.4.0", "Inspecting an object by its id"),
+    "ListObjects.details": Addition("0.4.0", "'concoord ls --all'"),
+}

@@ -184,6 +184,21 @@ class SessionUses:
 
 
 @dataclass(frozen=True, slots=True)
+class ListedObject:
+    """One row of ``concoord ls --all``."""
+
+    object_id: int
+    name: str | None
+    class_name: str
+    #: The Unix time of its creation; None if a release before 0.4.0 has created it.
+    created_s: float | None
+    #: Ray's id of the job that has created it, and the line. These are empty if unknown, and for the object of a key.
+    job: str
+    file: str
+    line: int
+
+
+@dataclass(frozen=True, slots=True)
 class TimerFailure:
     """The last exception that a callback of an object's timers has raised."""
 

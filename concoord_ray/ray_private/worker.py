@@ -69,6 +69,20 @@ def worker_id() -> bytes:
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
 
 
+def own_job() -> str:
+    """Return the name of this process's job; empty if it is in none, or is a forked child.
+
+    Job ids repeat in every cluster, so the name is "session/id", with the name of the cluster's Ray session.
+    """
+    return "" if is_forked() else _job_of(worker_id())
+
+
+@functools.lru_cache(maxsize=1)
+def _job_of(own_id: bytes) -> str:
+    context = own_id and ray.get_runtime_context()
+    return f"{context.get_session_name()}/{context.get_job_id()}" if context else ""
+
+
 def _was_forked_before_import() -> bool:
     """Return whether the log file of this process's connection to Ray is named after another process.
 

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from concoord_ray.pickling.state import raised_in, without_collections
+from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, FaultKind, FaultRecord, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
@@ -84,6 +85,8 @@ class _StoredObject(msgspec.Struct, array_like=True):
     ensembles: tuple[str, ...] = ()
     shards: tuple[tuple[str, int], ...] = ()
     is_closed: bool = False
+    created_ns: int = 0
+    creator: Creator | None = None
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -285,10 +288,10 @@ class _Draft:
     def stored(self, group: Group) -> _StoredGroup:
         """Return the entry in the snapshot's core for a group that was passed to ``add``. Call this after ``codes``."""
         objects = [self._object(each.info) for each in group.deleted.values()]
-        objects += (
-            self._object(each.info, each.code.id, each.past_classes, each.timer_failure, each.suspension)
-            for each in group.objects.values()
-        )
+        for each in group.objects.values():
+            stored = self._object(each.info, each.code.id, each.past_classes, each.timer_failure, each.suspension)
+            stored.created_ns, stored.creator = each.created_ns, each.creator
+            objects.append(stored)
         codes, frozen, size_bytes = [code.id for code in group.codes], self._frozen.get(group), len(self.data[group])
         gap = str(self.faults[group]) if group in self._with_gaps else group.gap
         return _StoredGroup(
@@ -364,7 +367,7 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
             group.deleted[each.id] = Deleted.of(info)
         else:
             record = group.objects[each.id] = Record(info, library.codes[each.code], group)
-            record.past_classes = each.past_classes
+            record.past_classes, record.created_ns, record.creator = each.past_classes, each.created_ns, each.creator
             record.timer_failure, record.suspension = each.timer_failure, each.suspension
     return group
 

@@ -11,7 +11,7 @@ from concoord_ray.api import ensemble
 from concoord_ray.errors import ConfigurationError
 
 
-@pytest.mark.parametrize("name", ["\ud800", "", object(), 123, None, b"name"])
+@pytest.mark.parametrize("name", ["\ud800", "", object(), 1.5, True, None, b"name"])
 def test_invalid_object_names_are_refused_without_an_ensemble(name: Any) -> None:
     with pytest.raises(ConfigurationError, match="name="):
         ensemble.get(name)

@@ -22,6 +22,7 @@ SUBCOMMANDS = (
     ["ls"],
     ["ps"],
     ["inspect", "ledger"],
+    ["delete", "17"],
     ["kill-session", "7"],
     ["web"],
     ["resize", "--replicas", "2"],

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.callers import Creator, Scope
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
@@ -212,6 +212,9 @@ class Record:
     caches: dict[Any, Any] | None = None
     #: The ``@readonly`` methods that have run outside the log in this process. They are no part of the state.
     reads: tuple[str, ...] = ()
+    #: The wall time of its creation, and who has created it. They are only reported.
+    created_ns: int = 0
+    creator: Creator | None = None
 
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id

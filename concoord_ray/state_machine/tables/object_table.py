@@ -36,6 +36,7 @@ from concoord_ray.pickling.digest import in_turn
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue, encode_result
 from concoord_ray.pickling.state import by_identity, check, size_of
+from concoord_ray.protocol.callers import Creator, job_id_of
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     PLAIN,
@@ -57,7 +58,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related
-from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
+from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport
 from concoord_ray.runtime.context import (
     UNPICKLING,
     CallContext,
@@ -91,6 +92,8 @@ FAMILY_METHODS = {CONTAINS: _READONLY, CONFIGURE: 0}
 
 #: A page of a listing looks at this many ids, and ends sooner if its names have this many characters.
 _PAGE_IDS, _PAGE_CHARACTERS = 2000, 100_000
+#: The rest of a ``ListedObject`` counts as this many characters.
+_DETAILS_CHARACTERS = 300
 
 #: The most common answers.
 _NONE, _TRUE = Answer(PLAIN, encode_plain(None)), Answer(PLAIN, encode_plain(True))
@@ -156,9 +159,9 @@ class ObjectTable:
 
     def describe(self, command: DescribeObject, sessions: Iterable[Session]) -> bytes | Answer:
         """Answer ``DescribeObject``."""
-        info = self.find(command.name)
+        info = self.info(command.object_id) if command.object_id else self.find(command.name)
         if info is None:
-            return no_such(command.name)
+            return no_such_id(command.object_id) if command.object_id else no_such(command.name)
         record = self._objects[info.object_id]
         used, failure = use(sessions, info, command.limit), record.timer_failure
         if not _is_usable(record):
@@ -203,8 +206,8 @@ class ObjectTable:
             if info is None or (command.family and info.family != command.family):
                 continue
             if (name := info.key_text if command.family else info.name) or command.unnamed:
-                found.append((after, name))
-                if (room := room - len(name or "")) < 0:
+                found.append((after, _listed(self._objects[after]) if command.details else name))
+                if (room := room - len(name or "") - command.details * _DETAILS_CHARACTERS) < 0:
                     break
         return encode_message((found, after if after and after != self._ids[end - 1] else 0, below))
 
@@ -270,10 +273,11 @@ class ObjectTable:
         methods, about = code.interface_of(command.methods, command.about)
         family = object_id if command.is_family else 0
         info = ObjectInfo(object_id, command.name, command.class_name, methods, command.given, about, family=family)
-        return self._enter(Record(msgspec.structs.replace(info, ensembles=command.ensembles), code, group))
+        info = msgspec.structs.replace(info, ensembles=command.ensembles)
+        return self._enter(Record(info, code, group, creator=command.creator))
 
     def _enter(self, record: Record) -> Record:
-        info = record.info
+        info, record.created_ns = record.info, self._effects.wall_ns
         self._ids.append(info.object_id)
         self._objects[info.object_id] = record.group.objects[info.object_id] = record
         if info.name is not None:
@@ -856,6 +860,11 @@ class ObjectTable:
         if not (_is_running(record.group) if call is not None and self.gives_back(call) else _is_usable(record)):
             raise _CommandRefused(_unusable(object_id, record))
         return record.instance
+
+
+def _listed(record: Record) -> ListedObject:
+    info, by, created_s = record.info, record.creator or Creator(), record.created_ns / 1e9 or None
+    return ListedObject(info.object_id, info.name, info.class_name, created_s, job_id_of(by.job), by.file, by.line)
 
 
 def _is_running(group: Group) -> bool:

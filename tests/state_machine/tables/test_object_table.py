@@ -14,7 +14,7 @@ from concoord_ray.objects import Counter, Lock, Queue, Semaphore
 from concoord_ray.pickling import values
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.values import encode_arguments
-from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.callers import Creator, Scope
 from concoord_ray.protocol.commands import (
     About,
     Call,
@@ -30,6 +30,7 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
 )
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.reports import ListedObject
 from concoord_ray.runtime import limits
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.state_machine.tables.object_table import raised, value
@@ -92,6 +93,15 @@ def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeyp
 
     assert [int(name) for _, name in list_all(read_page, ListObjects())] == [0, 1, 2, 4, 8, 12, 16]
     assert (min(kept), max(kept)) == (19, 2 * 19 + 3), "the ids of deleted objects are dropped, but many at a time"
+
+
+def test_the_age_and_the_creator_of_an_object_survive_a_snapshot(log: Log, client: Client) -> None:
+    log.pass_time(2.0)
+    client.ask(msgspec.structs.replace(creation(Counter), creator=Creator("session/07", "night.py", 12)))
+    log.pass_time(5.0)
+    log.machines[0].restore(log.machines[1].snapshot())
+    ((_, row),) = list_all(lambda command: result(log.look(command)), ListObjects(unnamed=True, details=True))
+    assert msgspec.convert(row, ListedObject) == ListedObject(1, None, "Counter", 3.0, "07", "night.py", 12)
 
 
 def test_a_page_ends_with_the_name_that_fills_it(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
