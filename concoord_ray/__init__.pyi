@@ -44,6 +44,7 @@ from concoord_ray.errors import NoSuchObject as NoSuchObject
 from concoord_ray.errors import NotDeterministic as NotDeterministic
 from concoord_ray.errors import ObjectExists as ObjectExists
 from concoord_ray.errors import ObjectHeld as ObjectHeld
+from concoord_ray.errors import OtherVersion as OtherVersion
 from concoord_ray.errors import OutcomeUnknown as OutcomeUnknown
 from concoord_ray.errors import Overloaded as Overloaded
 from concoord_ray.errors import ProtocolViolation as ProtocolViolation

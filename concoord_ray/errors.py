@@ -26,6 +26,13 @@ class ConfigurationError(ConcoordError):
     """The ensemble, the decorated class or the process is set up in a way that cannot work. Retrying does not help."""
 
 
+class OtherVersion(ConfigurationError):
+    """This process and the ensemble have different releases of this package, or different versions of Python.
+
+    The request needs more than they have in common, and was not sent. The message names both, and says which to update.
+    """
+
+
 class NoSuchObject(ConcoordError, LookupError):
     """No object of that name or id exists in the ensemble (any more)."""
 

@@ -30,6 +30,7 @@ jobs:
           - { target: test, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
+        with: {fetch-depth: 0} # The tests run the last release, from the history.
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6

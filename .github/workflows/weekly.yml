@@ -20,6 +20,7 @@ jobs:
     timeout-minutes: 40
     steps:
       - uses: actions/checkout@v5
+        with: {fetch-depth: 0} # The tests run the last release, from the history.
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
@@ -38,6 +39,7 @@ jobs:
         section: [deployments, examples, pythons, sim-mutants]
     steps:
       - uses: actions/checkout@v5
+        with: {fetch-depth: 0} # The tests run the last release, from the history.
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6

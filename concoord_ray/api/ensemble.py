@@ -61,6 +61,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.families import other_list
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import are_related
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.protocol.reports import (
     ListedObject,
     ObjectReport,
@@ -293,7 +294,7 @@ def _start(
 ) -> Plan | None:
     """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
 
-    Return None if it has an archive, and was stopped meanwhile.
+    Return None if the caller has to look again: the run was stopped meanwhile, or another release is still starting it.
     """
     by_default = DesiredState.CALL if switch("takeover") is False else None
     while True:
@@ -308,6 +309,8 @@ def _start(
         if held.run is not None or gcs.propose(run, held):  # Else another process was faster.
             break
     plan, is_ours = run.plan, held.run is None
+    if run.release != RELEASE:
+        return _attach_to_other_release(run, desired, until_s)
     if run.ownership is not None:
         watch_exit()
         return desired_state.settle(plan, desired or by_default, until_s, is_ours=is_ours)
@@ -321,6 +324,18 @@ def _start(
             destroy(plan)
         raise
     return plan
+
+
+def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: float) -> Plan | None:
+    """Like ``_start``, for a run that only the processes of its own release may start or change."""
+    if (desired is DesiredState.OWN and run.is_guest) or (desired is DesiredState.STAND_BY and not run.has_members):
+        gcs.check_own_release(run.plan.name, "Taking over")
+    if run.phase is gcs.Phase.RUNNING or run.is_guest:
+        return run.plan
+    if time.monotonic() > until_s:
+        gcs.check_own_release(run.plan.name, "Another process has begun a start, and finishing it")
+    time.sleep(_LOOK_AGAIN_S)
+    return None
 
 
 def _await_leader(plan: Plan, until_s: float) -> None:
@@ -404,6 +419,8 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     starting. The cluster ends at a moment when they hold nothing. A process that acquires something just then gets
     ``GrantLost``, and nobody else gets that grant before its lease has run out. Without a guest, every holder loses
     what it holds.
+
+    Raises OtherVersion if the ensemble has another release of this package than this process.
     """
     name = or_default(name)
     if (plan := _find_plan(name)) is not None:
@@ -415,7 +432,9 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
 def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     if (local := stand_in()) is not None:
         local.stop(plan.name)
-    elif force:
+        return
+    gcs.check_own_release(plan.name, "shutdown()")
+    if force:
         desired_state.kill(plan)
     else:
         desired_state.stop(plan, time.monotonic() + timeout_s, guest_timeout_s=timeout_s / 2)

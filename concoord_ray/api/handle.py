@@ -48,6 +48,7 @@ from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
+from concoord_ray.protocol.releases import addition_in
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
 from concoord_ray.runtime.typed import Family
@@ -302,7 +303,8 @@ class Method(Generic[P, R]):
         if used:
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
-        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block)
+        added = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
+        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block, False, added)
 
 
 class _GivingBack(Method[P, R]):

@@ -16,6 +16,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad
+from concoord_ray.protocol.reports import with_defaults_for_old_pickles
 from concoord_ray.ray_private.self_test import untested_release
 from concoord_ray.roles.member_directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
@@ -55,6 +56,7 @@ class MemberStatus:
     fault: str | None = None
 
 
+@with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class EnsembleStatus:
     """The state of an ensemble at one moment, as reported by its members."""
@@ -96,6 +98,10 @@ class EnsembleStatus:
     archive_lag_s: float | None = None
     #: Whether the members run in another cluster, which owns the archive. Only that cluster reports ``quarantined``.
     is_guest: bool = False
+    #: The members' release of this package; None if none answers.
+    release: str | None = None
+    #: The number of processes with a session, by their release. An ensemble of release 0.3.0 does not count them.
+    callers: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
 
     @property
     def is_ready(self) -> bool:
@@ -220,7 +226,12 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         quarantined=() if furthest is None else furthest.quarantined,
         tolerates_node_failures=max(0, seen.tolerance().nodes),
         tolerates_domain_failures=max(0, seen.tolerance().domains) if seen.config.failure_domain else None,
-        warnings=(*placement.warnings_of(seen), *_memory_warnings(reports.values()), *_stalls(reports.values())),
+        warnings=(
+            *placement.warnings_of(seen),
+            *_memory_warnings(reports.values()),
+            *_stalls(reports.values()),
+            *_mixed_releases(reports.values()),
+        ),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
         notes=(
@@ -234,7 +245,16 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         ),
         load=load,
         archive_lag_s=None if archive is None else archive.lag_s,
+        release=None if furthest is None else furthest.release,
+        callers={} if furthest is None else furthest.callers,
     )
+
+
+def _mixed_releases(reports: Iterable[MemberReport]) -> list[str]:
+    """Return a warning if Ray has restarted a member with a package that was updated on its node meanwhile."""
+    releases = sorted({each.release for each in reports if each.member.role is not Role.GATEWAY})
+    text = f"Members have the releases {' and '.join(releases)}, and refuse each other. Call concoord.restart()."
+    return [text] if len(releases) > 1 else []
 
 
 def _archive_notes(report: ArchiveReport | None) -> list[str]:

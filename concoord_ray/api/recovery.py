@@ -188,6 +188,7 @@ def recover(
     until_s = time.monotonic() + timeout_s
 
     # Choose the state.
+    gcs.check_own_release(name, "recover()")
     old = gcs.find_plan(name)
     if source is None and at is not None:
         source = _own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
@@ -257,6 +258,7 @@ def restore(
     connection = connection_to(or_default(ensemble))
     run, client = _current_run(connection.plan), connection.client
     plan = run.plan
+    gcs.check_own_release(plan.name, "restore()")
     if not run.has_members:
         raise ConfigurationError(
             f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "

@@ -39,6 +39,7 @@ from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.releases import addition_in
 from concoord_ray.roles.member_directory import Directory
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.signatures import longest_wait_s
@@ -220,7 +221,8 @@ class _ProxiedObject(NamedTuple):
         info, encoded = self.info, self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()
         block = current_block(client, info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)
-        return Call(info.family or info.object_id, method, owner, encoded, family_keys=keys, block=block)
+        target, added = info.family or info.object_id, addition_in(info, method, kwargs)
+        return Call(target, method, owner, encoded, family_keys=keys, block=block, addition=added)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""

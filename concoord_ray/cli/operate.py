@@ -274,6 +274,9 @@ def status_as_text(status: EnsembleStatus) -> str:
         )
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
         lines += [f"Warning: {warning}" for warning in status.warnings]
+    if status.release is not None:
+        callers = ", ".join(f"{count} of {release}" for release, count in sorted(status.callers.items()))
+        lines.append(f"Release {status.release}{f'; callers: {callers}' if callers else ''}.")
     if status.archive_lag_s is not None:
         lines.append(f"Lag of the archive: {status.archive_lag_s:.1f} s.")
     if (load := status.load).methods:

@@ -58,6 +58,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     FrameTooLarge,
     NoSuchObject,
+    OtherVersion,
     OutcomeUnknown,
     Overloaded,
     ProtocolViolation,
@@ -89,7 +90,7 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.lineage import is_recovery
-from concoord_ray.protocol.messages import Kept, Leading, Read, Reply, Request
+from concoord_ray.protocol.messages import Kept, Read, Reply, Request
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 
@@ -201,8 +202,8 @@ class CallTracker(LeaderClient):
         self._on_stop = on_stop
         self._on_tick = on_tick
         self._session: ClientSession | None = None
-        #: The replica that the gateway has named as the leader, until this process is connected to it.
-        self._gateways_leader: Member | None = None
+        #: The gateway's news of the leader, until this process is connected to that replica.
+        self._gateways_news = Serving()
         #: The id of the latest session, even if that has ended. Under this id the ensemble records the unnamed objects
         #: for which this process has handles.
         self._last_session = OWN
@@ -313,6 +314,12 @@ class CallTracker(LeaderClient):
         session = self._session
         return None if session is None else session.id
 
+    @property
+    def release(self) -> str | None:
+        """The release of the last known leader; None before the first."""
+        leading = self.requests.leading
+        return None if leading is None else leading.release
+
     def is_handing_over(self) -> bool:
         """Return whether calls wait for a hand-over to another cluster that is making progress."""
         return self.requests.leadership.is_handing_over(time.monotonic())
@@ -408,7 +415,7 @@ class CallTracker(LeaderClient):
         if entry is not None:
             call.state, self._sent[entry.session, entry.seq], self.newest = SENT, call, call
             message = Read(entry) if call.readonly else Request(entry)
-            self.requests.submit(message, time.monotonic(), was_sent=call.may_be_sent)
+            self.requests.submit(message, time.monotonic(), was_sent=call.may_be_sent, command=command)
         elif self._is_to_tell(call):
             self._tell_of_loss(call)
         elif call.session or self._must_report_expiry:
@@ -485,10 +492,10 @@ class CallTracker(LeaderClient):
                 self.answered(call, ending)
             if type(call.command) is Cancel and not call.command.timed_out:
                 self._finish(self._cancelling.pop((ending.session, call.command.seq)))
-        elif isinstance(ending.error, FrameTooLarge):  # It was never sent.
+        elif isinstance(ending.error, (FrameTooLarge, OtherVersion)):  # It was never sent.
             call.end(ending)
             self._finish(call)
-        elif call.flags & GIVES_BACK:
+        elif call.flags & GIVES_BACK and self.requests.refusal_of(call.command) is None:
             call.fail(self._late())
             self._send(call)
         else:
@@ -663,9 +670,9 @@ class CallTracker(LeaderClient):
     def connected(self, member: Member) -> None:
         """Use a replica at once. Waiting until it says whether it leads would take a round trip."""
         super().connected(member)
-        if member == self._gateways_leader:
-            self._gateways_leader = None
-            self.receive(member, [Leading()] if self.leader is None else [])
+        if member == self._gateways_news.leader and (leading := self._gateways_news.leading) is not None:
+            self._gateways_news = Serving()
+            self.receive(member, [leading] if self.leader is None else [])
         elif member.role is Role.REPLICA:
             self._open_early(member)
 
@@ -779,7 +786,7 @@ class CallTracker(LeaderClient):
                 self.gone(message.following)
             elif type(message) is Serving:
                 self.gateway.served_by(source)
-                self._gateways_leader = None if message.leader in self._replicas.values() else message.leader
+                self._gateways_news = Serving() if message.leader in self._replicas.values() else message
                 self._open_early(source)
             elif type(message) is Reply:
                 self.requests.answered(message, time.monotonic())

@@ -166,6 +166,9 @@ class FastPath:
 
     def _exchange(self, connection: FastConnection, call: PendingCall, wait_s: float | None) -> bool:
         """Send a call and read its reply. Return whether the connection can be used for the next call."""
+        requests = self._tracker.requests
+        if requests.is_other_release and requests.refusal_of(call.command) is not None:
+            return True
         entry = self._tracker.number(call)
         if entry is None or len(entry.command) > _MAX_BYTES:
             return True

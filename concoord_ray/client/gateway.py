@@ -162,7 +162,8 @@ class GatewayRole(LeaderClient):
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
-            self.messenger.send(member, Serving(self.leader) if self._greeting == Serving() else self._greeting)
+            serving = Serving(self.leader, self.requests.leading)
+            self.messenger.send(member, serving if self._greeting == Serving() else self._greeting)
 
     @override
     def disconnected(self, member: Member) -> None:

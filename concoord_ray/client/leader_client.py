@@ -8,8 +8,7 @@ from collections import deque
 from typing_extensions import override
 
 from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
-from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import OtherVersion
+from concoord_ray.errors import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
@@ -73,11 +72,11 @@ class LeaderClient(MessageHandler):
             f"another. Retry then; there is nothing to recover.",
         )
 
-    def _other_version(self) -> ConfigurationError | None:
+    def _other_version(self) -> OtherVersion | None:
         """Return an error if a member refuses this process because of its protocol or Python version, else None."""
         found = next((each for each in self.messenger.peers.refusals() if isinstance(each, OtherVersion)), None)
         name = self.messenger.boot.name
-        return None if found is None else ConfigurationError(f"This process cannot use the ensemble {name!r}: {found}")
+        return None if found is None else OtherVersion(f"This process cannot use the ensemble {name!r}: {found}")
 
     def kept(self, message: Kept) -> None:
         """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""

@@ -14,6 +14,9 @@ After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost``
 is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
 progress (``HandingOver``), which replicas give in answer to probes.
 
+A request that the leader's release would not understand is held back, and fails with ``OtherVersion``. That is decided
+anew for each leader, since a restart or a hand-over may change the release.
+
 A leader with too much to do answers ``Busy``. The refused requests, and later ones, wait here in order of submission.
 One of them is sent for each reply that arrives. In addition, a round of several is sent every
 ``retransmit_interval_s``. A round is twice as large as the last if the leader has refused no request since then, and
@@ -34,7 +37,7 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.errors import ConcoordError, FrameTooLarge, OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.errors import ConcoordError, FrameTooLarge, OtherVersion, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.protocol.commands import Acknowledge, Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.protocol.messages import (
@@ -49,6 +52,7 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
+from concoord_ray.protocol.releases import RELEASE, is_older, refusal_of
 
 #: Number of probes before a leader counts as silent.
 _PROBES = 10
@@ -280,6 +284,8 @@ class _Pending(msgspec.Struct, gc=False):
     #: How often the request was sent, not counting the times that the leader answered ``Busy``.
     sent: int = 0
     is_waiting: bool = False
+    #: The entry's command, unless every release knows it.
+    command: Command | None = None
 
     @property
     def may_have_run(self) -> bool:
@@ -303,6 +309,10 @@ class RequestSender:
         self.endings: list[Ending] = []
         #: The replica that requests are sent to, None without a leader.
         self.leader: int | None = None
+        #: The last announcement of a leader, which names its release; None before the first.
+        self.leading: Leading | None = None
+        #: Whether that leader has another release than this process.
+        self.is_other_release = False
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
         #: The time of the last reply to a command, and that command's seq.
@@ -329,8 +339,23 @@ class RequestSender:
         """The slow method that holds up other calls, as last reported by the leader; empty if there is none."""
         return self._in_the_way.get(self.leader, "")
 
-    def submit(self, message: Request | Read, now_s: float, *, was_sent: bool = False) -> None:
+    def refusal_of(self, command: Command | None) -> OtherVersion | None:
+        """Return the error for a command that must not go to the leader, because of its release. Any thread may ask."""
+        if (leading := self.leading) is None or not self.is_other_release:
+            return None
+        if is_older(RELEASE, leading.oldest_caller):
+            return OtherVersion(
+                f"The ensemble has concoord_ray {leading.release}, which serves callers from {leading.oldest_caller} "
+                f"on, and this process has {RELEASE}. Nothing was sent. Update the package here."
+            )
+        return None if command is None or is_older(RELEASE, leading.release) else refusal_of(command, leading.release)
+
+    def submit(
+        self, message: Request | Read, now_s: float, *, was_sent: bool = False, command: Command | None = None
+    ) -> None:
         """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
+
+        ``command`` is what the entry has encoded. It is needed unless every release knows it.
 
         If the same request is pending already, its timeout starts again, and its earlier sends still count for
         ``may_have_run``.
@@ -347,7 +372,7 @@ class RequestSender:
             return
         self._orders += 1
         key = message.entry.session, message.entry.seq
-        pending = _Pending(message, now_s, self._orders, 1 if was_sent else 0)
+        pending = _Pending(message, now_s, self._orders, 1 if was_sent else 0, command=command)
         before = self._pending.get(key)
         if before is not None:
             pending.sent += before.sent
@@ -405,6 +430,7 @@ class RequestSender:
                 return
         elif isinstance(message, Leading):
             self._in_the_way.pop(index, None)
+            self.leading, self.is_other_release = message, message.release != RELEASE
             self.leadership.leads(index, now_s)
         elif isinstance(message, HeldUp):
             self._in_the_way[index] = message.method
@@ -520,9 +546,16 @@ class RequestSender:
     # Sending to the leader.
 
     def _send(self, pending: _Pending) -> None:
-        if self.leader is not None:
-            pending.sent += 1
-            self.outbox.append((self.leader, pending.message))
+        if self.leader is None:
+            return
+        if self.is_other_release and (refusal := self.refusal_of(pending.command)) is not None:
+            entry = pending.message.entry
+            unknown = OutcomeUnknown(f"An earlier leader may have executed this call. It cannot be repeated: {refusal}")
+            self.forget(entry.session, entry.seq)
+            self.endings.append(Failed(entry.session, entry.seq, unknown if pending.may_have_run else refusal))
+            return
+        pending.sent += 1
+        self.outbox.append((self.leader, pending.message))
 
     def _follow(self) -> None:
         """Send all unanswered requests to the leader if it has changed."""
@@ -531,7 +564,7 @@ class RequestSender:
         self.leader = self.leadership.leader
         self._waiting.clear()
         self._busy_since_s = None
-        for pending in self._pending.values():
+        for pending in list(self._pending.values()):
             pending.is_waiting = False
             self._send(pending)
 
@@ -669,6 +702,6 @@ class ClientSession:
                 self._acknowledge_at_s = now_s + self._acknowledge_after_s
         if now_s >= self._keep_alive_at_s:
             self._keep_alive_at_s = now_s + self._keep_alive_interval_s
-            self._requests.outbox.append((self._requests.leader, KeepAlive(self.id, int(now_s * 1e9))))
+            self._requests.outbox.append((self._requests.leader, KeepAlive(self.id, int(now_s * 1e9), RELEASE)))
         if self._acknowledge_at_s is not None and now_s >= self._acknowledge_at_s:
             self._requests.submit(Request(self.entry(Acknowledge())), now_s)

@@ -4,11 +4,13 @@ A Ray actor inherits the ``runtime_env`` of its creator, and no option removes a
 a ``runtime_env`` creates no member itself. It starts a short-lived driver (``launch``), which creates the reconciler,
 and the reconciler creates the members.
 
-If this package is not installed on the cluster, the members get just enough of the job's environment to import it.
+The members have the release of the job that starts them. If the cluster lacks this package, or has another release,
+they get just enough of the job's environment to import that job's package.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib
 import logging
 import os
@@ -23,33 +25,70 @@ import msgspec
 import ray
 
 from concoord_ray.cluster import actors
-from concoord_ray.cluster.gcs import NAMESPACE, Plan, find_current
+from concoord_ray.cluster.gcs import NAMESPACE, Plan, check_own_release, find_current
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
+from concoord_ray.ray_private.worker import is_worker, worker_id
 
 _PACKAGE = Path(__file__).parents[1]
 #: How long a process waits for the reconciler, which may be starting.
 _RECONCILER_TIMEOUT_S = 120.0
 _LEAST_LAUNCH_S = 10.0
+_LOOK_AGAIN_S = 0.1
 
 
 def _job_environment() -> dict[str, Any]:
     return {key: value for key, value in ray.get_runtime_context().runtime_env.items() if value}
 
 
-def is_inheritable(plan: Plan) -> bool:
-    """Return whether actors that this process creates have the right environment for members."""
+def _has_members_environment(plan: Plan) -> bool:
     return not plan.config.runtime_env and not _job_environment()
+
+
+def is_inheritable(plan: Plan) -> bool:
+    """Return whether actors that this process creates have the right environment and release for members."""
+    if not _has_members_environment(plan) or not _is_own_release(plan):
+        return False
+    try:  # A driver may have another package than the nodes.
+        return is_worker() or not _lack_of_release(worker_id(), _RECONCILER_TIMEOUT_S)
+    except ray.exceptions.RayError as error:
+        raise ConfigurationError(f"The head node cannot run a task, so {plan.name!r} cannot start: {error}") from error
+
+
+def _is_own_release(plan: Plan) -> bool:
+    return (run := find_current(plan)) is None or run.release == RELEASE
+
+
+@functools.lru_cache(maxsize=1)
+def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
+    """Return why this job's tasks cannot import this release; empty if they can. The cache's key is the worker's id."""
+
+    def try_import() -> str:  # A local function is sent by value.
+        try:
+            found = importlib.import_module("concoord_ray.protocol.releases").RELEASE
+            importlib.import_module("concoord_ray.roles.replica")
+        except ImportError as error:
+            return str(error)
+        return "" if found == RELEASE else f"the nodes have release {found}"
+
+    trial = ray.remote(try_import).options(num_cpus=0, resources=actors.on_head()).remote()
+    return str(ray.get(trial, timeout=timeout_s))
 
 
 def reconciler_of(plan: Plan, until_s: float) -> Any:
     """Return the reconciler's actor, which is started if there is none. Raises ConfigurationError."""
+    while (found := actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
+        if time.monotonic() > until_s:  # A registry of that release starts it again within seconds.
+            check_own_release(plan.name, "Starting the reconciler")
+        time.sleep(_LOOK_AGAIN_S)
+    if found is not None:
+        return found
     if is_inheritable(plan):
         return create_reconciler(plan)
-    if actors.find_actor(plan.reconciler_name) is None:
-        _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
+    _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
     if (found := actors.find_actor(plan.reconciler_name)) is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call concoord.init({plan.name!r}).")
     return found
@@ -65,8 +104,13 @@ def with_members_environment(plan: Plan, create: Callable[..., Any], *arguments:
 
 
 def start_gateway(plan: Plan, node_id: str) -> Any:
-    """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError."""
-    return with_members_environment(plan, actors.gateway_on, node_id)
+    """Return the actor of a node's gateway, which is started if there is none. Raises ConfigurationError.
+
+    A gateway may have another release than the members, as a caller may.
+    """
+    if _has_members_environment(plan):
+        return actors.gateway_on(plan, node_id)
+    return _ask(plan, "create", actors.gateway_on, node_id)
 
 
 def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
@@ -119,31 +163,23 @@ def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
 
 
 def launch() -> None:
-    """Start the reconciler in the first environment that can import this package. This runs as a separate driver."""
+    """Start the reconciler in the first environment that can import this release. This runs as a separate driver."""
     plan, address, choices = msgspec.msgpack.decode(
         sys.stdin.buffer.read(), type=tuple[Plan, str, list[dict[str, Any]]]
     )
-
-    def try_import() -> str:  # A local function is sent by value.
-        try:
-            importlib.import_module("concoord_ray.roles.replica")
-        except ImportError as error:
-            return str(error)
-        return ""
 
     failure = ""
     for choice in choices:
         try:
             ray.init(address, namespace=NAMESPACE, runtime_env=choice, log_to_driver=False, logging_level=logging.ERROR)
-            failure = ray.get(ray.remote(try_import).options(num_cpus=0, resources=actors.on_head()).remote())
-            if not failure:
+            if not (failure := _lack_of_release(worker_id())):
                 ray.get(create_reconciler(plan).wake.remote())
                 return
         except (ray.exceptions.RayError, ValueError) as error:
             sys.exit(str(error))
         finally:
             ray.shutdown()
-    sys.exit(f"{failure}. Install concoord_ray on every node, or name it in init(runtime_env=...).")
+    sys.exit(f"{failure}. Install concoord_ray {RELEASE} on every node, or name it in init(runtime_env=...).")
 
 
 # Libraries.
@@ -151,7 +187,7 @@ def launch() -> None:
 
 def differing_libraries(plan: Plan, cls: type) -> list[str]:
     """Return a message for each library used by ``cls`` that is missing on the members or has another version there."""
-    if is_inheritable(plan):
+    if _has_members_environment(plan):
         return []
     versions = versions_of(required_packages(cls) - sys.stdlib_module_names)
     here = {module: version for module, version in versions.items() if version is not None}

@@ -20,6 +20,9 @@ deleted: its last value says "nothing".
 With an archive, the name also passes from one run directly to the next while the cluster changes its ownership state
 (``succeed``). These runs have the same ``first_run_id``.
 
+A caller or gateway of another release may change the record too, and drops the fields that it does not know. So a run's
+release and settings are also under a key of their own, which only the run's release writes (``_Origin``).
+
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
 
@@ -37,9 +40,10 @@ from msgspec.structs import force_setattr, replace
 
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION, OtherVersion
+from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Role, View, ordinal_of
+from concoord_ray.protocol.releases import RELEASE, UNNAMED
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport
@@ -198,6 +202,10 @@ class Run(msgspec.Struct, frozen=True):
     protocol: int = PROTOCOL_VERSION
     #: The replicas and registries, as each has reported itself at its last start. These are only hints.
     started: tuple[MemberReport, ...] = ()
+    #: The release of the run's members.
+    release: str = RELEASE
+    #: The release of the process that has stored this value.
+    writer: str = RELEASE
 
     @property
     def directory(self) -> Directory:
@@ -273,6 +281,14 @@ class _AnyRun(msgspec.Struct):
     """The part of a ``Run`` that every release can read. Release 0.1.0 did not record its protocol."""
 
     protocol: int = FIRST_PROTOCOL
+    writer: str = UNNAMED
+
+
+class _Origin(msgspec.Struct):
+    """The parts of a ``Run`` that must not get lost when another release stores it."""
+
+    release: str
+    config: Config
 
 
 _NO_RUN = msgspec.msgpack.encode(None)
@@ -293,7 +309,24 @@ def find_record(name: str) -> NameRecord:
             f"stop it. Nothing was changed. Use that release here too. To update, call concoord.shutdown({name!r}) "
             f"with that release, and only then install this one on every node."
         )
-    return NameRecord(name, number, msgspec.msgpack.decode(value, type=Run | None))
+    run = msgspec.msgpack.decode(value, type=Run | None)
+    return NameRecord(name, number, run if found is None or found.writer == RELEASE else _with_origin(run))
+
+
+def _with_origin(run: Run) -> Run:
+    stored = records().get(_origin_key(run.plan))
+    origin = _Origin(UNNAMED, run.plan.config) if stored is None else msgspec.msgpack.decode(stored, type=_Origin)
+    return replace(run, plan=replace(run.plan, config=origin.config), release=origin.release, writer=RELEASE)
+
+
+def check_own_release(name: str, what: str) -> None:
+    """Raise OtherVersion if another release runs the ensemble. ``what`` names the refused call."""
+    if (run := find_record(name).run) is not None and run.release != RELEASE:
+        raise OtherVersion(
+            f"{what} needs the ensemble's own release of concoord_ray: {name!r} has {run.release}, and this process "
+            f"{RELEASE}. Nothing was changed. Call it with {run.release}, or first update the ensemble with "
+            f"concoord.restart({name!r})."
+        )
 
 
 def _last_value(name: str) -> tuple[int, bytes]:
@@ -305,6 +338,18 @@ def _last_value(name: str) -> tuple[int, bytes]:
 
 def _change(record: NameRecord, run: Run | None) -> bool:
     """Store ``run`` as the next value of a record. Return False if the record has changed since it was read."""
+    old = record.run
+    if run is not None and run.release == RELEASE and (old is None or (old.plan, old.release) != (run.plan, RELEASE)):
+        records().put(_origin_key(run.plan), msgspec.msgpack.encode(_Origin(RELEASE, run.plan.config)), overwrite=True)
+    is_stored = _store(record, run)
+    if old is None or run is None or old.plan.run_id != run.plan.run_id:
+        for each in (old, run):
+            if each is not None and find_run(each.plan) is None:  # It has ended, or has lost the race for the name.
+                records().delete(_origin_key(each.plan))
+    return is_stored
+
+
+def _store(record: NameRecord, run: Run | None) -> bool:
     number = record.number + 1
     encoded = msgspec.msgpack.encode(run)
     key = _key(record.name, number)
@@ -634,6 +679,10 @@ def _numbers(name: str) -> list[int]:
 
 def _gateway_key(plan: Plan, index: int | str) -> str:
     return f"address:{plan.actor_name(Role.GATEWAY, index)}"
+
+
+def _origin_key(plan: Plan) -> str:
+    return f"origin:{plan.name}:{plan.run_id}"
 
 
 def _key(name: str, number: int) -> str:

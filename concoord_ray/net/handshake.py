@@ -37,14 +37,16 @@ from typing import Annotated, NamedTuple, Protocol, Union
 
 import msgspec
 
-from concoord_ray.errors import ConcoordError, ConfigurationError, ProtocolViolation, Unauthorized
-from concoord_ray.paxos.messages import Member
+from concoord_ray.errors import ConcoordError, ConfigurationError, OtherVersion, ProtocolViolation, Unauthorized
+from concoord_ray.paxos.messages import Member, Role
 
 # Identities and addresses.
 
 
-#: Increase it with every change to frames, handshake or messages: peers of different versions refuse each other.
+#: The protocol that callers and gateways speak. It stays, since their messages only grow (``protocol.releases``).
 PROTOCOL_VERSION = 3
+#: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
+MEMBER_PROTOCOL = 4
 #: The version of release 0.1.0.
 FIRST_PROTOCOL = 1
 #: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
@@ -60,7 +62,7 @@ _MAX_PORT = 65535
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
-    """The identity that a process claims. Its proof in the handshake covers all of it."""
+    """The identity that a process claims. Its proof in the handshake covers all of it, so it can get no new field."""
 
     ensemble: Annotated[str, msgspec.Meta(min_length=1, max_length=_LONGEST_ENSEMBLE)]
     member: Member
@@ -69,6 +71,13 @@ class PeerIdentity(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         return f"{self.member} of {self.ensemble!r}"
+
+    def in_connection_from(self, connector: Member) -> PeerIdentity:
+        """Return this identity with the protocol of a connection that ``connector`` dials."""
+        is_caller = connector.role in (Role.CLIENT, Role.GATEWAY)
+        if is_caller or self.protocol != PROTOCOL_VERSION:
+            return self
+        return msgspec.structs.replace(self, protocol=MEMBER_PROTOCOL)
 
 
 def checked_port(port: int) -> int:
@@ -209,10 +218,6 @@ class WrongMember(ConcoordError):
     """A different member answered at the dialed address. Look up the wanted member's current address."""
 
 
-class OtherVersion(ConfigurationError):
-    """The peer has another version of the protocol, or of Python. Trying again does not help."""
-
-
 class _HandshakeMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type"):
     """Base of the handshake's messages."""
 
@@ -289,7 +294,7 @@ class ConnectorHandshake:
     def __init__(
         self, identity: PeerIdentity, secret: bytes, expected: Member | None = None, binding: bytes = b""
     ) -> None:
-        self._identity = identity
+        self._identity = identity.in_connection_from(identity.member)
         #: The ``channel_binding`` of the connection. It may be set until the first payload is received.
         self.binding = binding
         self._secret = checked_secret(secret)
@@ -350,6 +355,7 @@ class ListenerHandshake:
 
     def _challenge(self, hello: Hello) -> Step:
         connector = hello.identity
+        self._identity = self._identity.in_connection_from(connector.member)
         mismatch = _mismatch(self._identity, connector)
         if mismatch is not None:
             return _refuse(mismatch, self._identity, connector.protocol, connector.python)
@@ -420,8 +426,8 @@ def _refusal_error(reason: RefusalReason, protocol: int, python: str) -> Concoor
     """Return the error for ``reason``, the same on both sides; ``protocol`` and ``python`` are the peer's."""
     if reason is RefusalReason.PROTOCOL:
         return OtherVersion(
-            f"the peer speaks protocol version {protocol}, this process {PROTOCOL_VERSION}: "
-            "install the same version of concoord_ray everywhere."
+            f"the peer speaks protocol version {protocol}, and this process {PROTOCOL_VERSION} as a caller and "
+            f"{MEMBER_PROTOCOL} as a member: install the same version of concoord_ray everywhere."
         )
     if reason is RefusalReason.PYTHON:
         return OtherVersion(

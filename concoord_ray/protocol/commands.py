@@ -427,7 +427,7 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     second_former: bytes | None = None
 
 
-@stored("Call", version=3)
+@stored("Call", version=4)
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
@@ -449,6 +449,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     block: BlockId | None = None
     #: Whether the call was first sent as a read, and has to go through the log after all.
     was_read: bool = False
+    #: The key in ``releases.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the caller reads it.
+    addition: str = ""
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

@@ -7,6 +7,7 @@ from typing import Union
 import msgspec
 
 from concoord_ray.protocol.commands import Entry, Outcome
+from concoord_ray.protocol.releases import UNNAMED
 
 
 class _ServiceMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -33,6 +34,8 @@ class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
 
     session: int
     sent_ns: int
+    #: The client's release, for the status.
+    release: str = UNNAMED
 
 
 class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):
@@ -64,6 +67,10 @@ class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
 
 class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
     """Replica to client: this replica leads. Send it every unanswered call."""
+
+    #: The replica's release, and the oldest one whose callers it serves.
+    release: str = UNNAMED
+    oldest_caller: str = UNNAMED
 
 
 class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):

@@ -3,15 +3,31 @@
 Callers and ensembles of neighbouring releases work together, so what callers send, receive and unpickle only grows. A
 new field goes at the end of its record, and has a default that means what the last release did. An older ensemble
 drops the fields that it does not know, and would so do something else than it was asked. Therefore every addition is
-listed in ``ADDITIONS``, and a caller holds back a command that needs a later release than the ensemble's.
+listed in ``ADDITIONS``, and a caller holds back a command that needs a later release than the leader's.
+
+``tests/formats/callers.json`` records what the last release's callers know, and a test fails if that changes, or if an
+addition is not listed here. A pickle has no room for more: the records in handles and results, such as ``ObjectInfo``,
+cannot get another field.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import functools
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from concoord_ray.errors import OtherVersion
+from concoord_ray.protocol.commands import ObjectInfo
 
 #: The release of this package.
 RELEASE = "0.4.0.dev0"
+#: The oldest release whose callers this one's ensembles serve.
+OLDEST_CALLER = "0.3.0"
+#: The release of a peer or a record that names none. All later ones name theirs.
+UNNAMED = "0.3.0"
 
 
 class Addition(NamedTuple):
@@ -23,10 +39,61 @@ class Addition(NamedTuple):
 
 
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
-#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field or keyword counts only
-#: if it has another value than its default.
+#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
+#: another value than its default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
+    "Call.addition": Addition("0.4.0", ""),
     "Create.creator": Addition("0.4.0", ""),
     "DescribeObject.object_id": Addition("0.4.0", "Inspecting an object by its id"),
     "ListObjects.details": Addition("0.4.0", "'concoord ls --all'"),
 }
+
+
+@functools.cache
+def is_older(release: str, other: str) -> bool:
+    """Return whether ``release`` came before ``other``. Only the first two numbers count: a patch adds nothing."""
+    first, second = (tuple(map(int, re.findall(r"\d+", each)[:2])) for each in (release, other))
+    return first < second
+
+
+def addition_in(info: ObjectInfo, method: str, keywords: Mapping[str, Any]) -> str:
+    """Return the key in ``ADDITIONS`` of a keyword that a call of a shipped class gives; empty if there is none."""
+    for name, value in keywords.items():
+        if (key := f"{info.class_name}.{method}({name})") in ADDITIONS and value is not None and value is not False:
+            return "" if method in info.about.help else key  # Only a user's own method has a help text.
+    return ""
+
+
+def refusal_of(command: msgspec.Struct, release: str) -> OtherVersion | None:
+    """Return the error for a command that an ensemble of ``release`` would not understand; None if it would."""
+    return next(filter(None, (lack_of(key, release) for key in _used_in(command))), None)
+
+
+def lack_of(key: str, release: str) -> OtherVersion | None:
+    """Return the error for the use of an addition with an ensemble of ``release``; None if that has it."""
+    added = ADDITIONS.get(key)
+    if added is None or not added.feature or not is_older(release, added.release):
+        return None
+    return OtherVersion(
+        f"{added.feature} needs an ensemble of concoord_ray {added.release} or later. The ensemble has {release}, and "
+        f"this process {RELEASE}. Nothing was sent. To update the ensemble, call concoord.restart()."
+    )
+
+
+def _used_in(record: msgspec.Struct) -> Iterator[str]:
+    """Yield the keys under which a command, and the fields that are set in it, would be in ``ADDITIONS``."""
+    name = type(record).__name__
+    yield from (name, getattr(record, "addition", ""))
+    for field, default in _defaults_of(type(record)):
+        if (value := getattr(record, field)) != default:
+            yield f"{name}.{field}"
+            if isinstance(value, msgspec.Struct):
+                yield from _used_in(value)
+
+
+@functools.cache
+def _defaults_of(kind: type[msgspec.Struct]) -> list[tuple[str, Any]]:
+    return [
+        (each.name, each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory())
+        for each in msgspec.structs.fields(kind)
+    ]

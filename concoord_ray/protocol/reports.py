@@ -16,7 +16,7 @@ MOST_BYTES = 1 << 20
 _Report = TypeVar("_Report", bound=type)
 
 
-def _with_defaults_for_old_pickles(report: _Report) -> _Report:
+def with_defaults_for_old_pickles(report: _Report) -> _Report:
     """Let a dataclass with slots load a pickle that lacks its last fields. A user's object may have stored one."""
 
     def set_state(self: Any, state: list[Any]) -> None:
@@ -27,7 +27,7 @@ def _with_defaults_for_old_pickles(report: _Report) -> _Report:
 
 
 @stored("Holder", version=2)
-@_with_defaults_for_old_pickles
+@with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class Holder:
     """A holder of a lock or a permit.
@@ -61,7 +61,7 @@ class Holder:
 
 
 @stored("Waiting", version=2)
-@_with_defaults_for_old_pickles
+@with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class Waiting:
     """One waiting call, and for how many seconds it has waited. The fields that ``Holder`` has too mean the same."""

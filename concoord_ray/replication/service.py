@@ -17,7 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate
@@ -67,6 +67,7 @@ from concoord_ray.protocol.messages import (
     Request,
     ServiceMessage,
 )
+from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
 from concoord_ray.protocol.saved_state import value_with
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.replication.snapshot_transfer import StateKeeping, StateMessage
@@ -353,6 +354,8 @@ ToClient = tuple[Member, ServiceMessage]
 class _Lease:
     ttl_s: float
     until_s: float
+    #: The release of the session's process; empty until it has renewed the lease with this replica.
+    release: str = ""
 
 
 class Service:
@@ -474,6 +477,12 @@ class Service:
         return len(self._leases)
 
     @property
+    def callers(self) -> dict[str, int]:
+        """The number of sessions by the release of their processes, if this replica leads. Any thread may ask."""
+        leases = list(self._leases.values()) if self._leadership[0] else []
+        return dict(Counter(lease.release for lease in leases if lease.release))
+
+    @property
     def checked_slot(self) -> int:
         """The replies of all slots below this one are checked against the log, or there is no leader to wait for."""
         return self.applied_slot if self._leadership[1] is None else min(self.unchecked, default=self.applied_slot)
@@ -578,7 +587,7 @@ class Service:
                 self.replica.probed(now_s)
         elif type(message) is Request or type(message) is Read:
             self._receive_call(client, message, now_s)
-        elif isinstance(message, KeepAlive) and self._keeps(message.session, now_s):
+        elif isinstance(message, KeepAlive) and self._keeps(message, now_s):
             self.to_clients.append((client, Kept(message.session, message.sent_ns)))
 
     def executed(self, applied: Applied, now_s: float) -> None:
@@ -781,9 +790,11 @@ class Service:
 
     # Leases.
 
-    def _keeps(self, session: int, now_s: float) -> bool:
+    def _keeps(self, message: KeepAlive, now_s: float) -> bool:
         """Return whether to answer a ``KeepAlive``. Session 0 only asks whether the leader is alive."""
-        return session == 0 or (self._renew(session, now_s) and self._is_connected(now_s))
+        if (lease := self._leases.get(message.session)) is not None:
+            lease.release = message.release
+        return message.session == 0 or (self._renew(message.session, now_s) and self._is_connected(now_s))
 
     def _renew(self, session: int, now_s: float) -> bool:
         lease = self._leases.get(session)
@@ -830,7 +841,7 @@ class Service:
 
     def _tell_leadership(self, client: Member) -> None:
         is_leader, leader, has_quorum = self._leadership
-        message: ServiceMessage = Leading() if is_leader else NotLeader(leader, has_quorum)
+        message: ServiceMessage = Leading(RELEASE, OLDEST_CALLER) if is_leader else NotLeader(leader, has_quorum)
         self.to_clients.append((client, message))
         if is_leader and self._in_the_way:
             self.to_clients.append((client, HeldUp(self._in_the_way)))

@@ -22,6 +22,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad
+from concoord_ray.protocol.releases import UNNAMED
 
 _LATE_S = 10.0
 
@@ -200,6 +201,9 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     pickling_warnings: tuple[str, ...] = ()
     #: Replicas: what they have measured as the leader, if their link was slow then and still is; else empty.
     slow_link: str = ""
+    release: str = UNNAMED
+    #: The leader: the number of sessions, by the release of their processes.
+    callers: dict[str, int] = {}
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

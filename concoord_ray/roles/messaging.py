@@ -29,6 +29,7 @@ from concoord_ray.net.peers import PeerHandler, Peers, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, ordinal_of
 from concoord_ray.protocol.messages import Burst
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.roles.member_directory import (
     AskDirectory,
     Boot,
@@ -269,7 +270,8 @@ class Messenger(PeerHandler):
         """Return this member's current report."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        return self._handler.report(MemberReport(self.me, self._address, self._process.node_id, self._process.pid))
+        report = MemberReport(self.me, self._address, self._process.node_id, self._process.pid, release=RELEASE)
+        return self._handler.report(report)
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""

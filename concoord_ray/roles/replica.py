@@ -402,6 +402,7 @@ class ReplicaRole(MessageHandler):
             decided_slot=service.replica.read_barrier,
             last_token=service.last_token,
             slow_link=service.replica.slow_link,
+            callers=service.callers,
         )
 
     def _aim(self, view: View) -> None:

@@ -92,6 +92,8 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
 
     #: The replica that the gateway sends its requests to.
     leader: Member | None = None
+    #: That replica's announcement. A gateway of release 0.3.0 does not pass it on.
+    leading: Leading | None = None
 
 
 class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_field="type"):

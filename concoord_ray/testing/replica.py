@@ -15,6 +15,7 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ENTROPY_BYTES, RULES_VERSION, Acknowledge, Batch, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
+from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -47,7 +48,7 @@ class InProcessReplica:
         client.tracker.messenger.send = self.receive  # type: ignore[method-assign]
         client.start()
         client.on_loop(client.tracker.connected, LEADER)
-        self.send(Leading())
+        self.send(Leading(RELEASE, OLDEST_CALLER))
 
     def receive(self, to: Member, message: WireMessage) -> None:
         """Handle a message of the client."""

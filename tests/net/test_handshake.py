@@ -13,6 +13,7 @@ from concoord_ray.net.handshake import (
     PROTOCOL_VERSION,
     PYTHON_MINOR,
     ConnectorHandshake,
+    Hello,
     ListenerHandshake,
     PeerIdentity,
     RefusalReason,
@@ -147,9 +148,9 @@ def test_a_listeners_own_proof_sent_back_is_refused() -> None:
 def test_a_proof_made_for_a_reflected_nonce_is_refused() -> None:
     """The attacker has another listener answer the challenge, as if it were a connector's nonce."""
     victim = ListenerHandshake(REPLICA, SECRET)
-    challenge = decode(reply(victim.receive(ConnectorHandshake(REPLICA, SECRET).start())))
+    challenge = decode(reply(victim.receive(ConnectorHandshake(CLIENT, SECRET).start())))
     oracle = ListenerHandshake(REPLICA, SECRET)
-    reflected = msgspec.msgpack.encode(handshake.Hello(REPLICA, challenge[2]))
+    reflected = msgspec.msgpack.encode(handshake.Hello(CLIENT, challenge[2]))
     answer = decode(reply(oracle.receive(reflected)))
     step = victim.receive(msgspec.msgpack.encode(handshake.Proof(answer[3])))
     assert isinstance(step.error, Unauthorized)
@@ -159,7 +160,7 @@ def test_a_proof_made_for_a_reflected_nonce_is_refused() -> None:
 def test_a_proof_is_valid_for_its_own_identity_only(side: str) -> None:
     """A relay that changes a name on the way breaks the proof."""
     connector, listener = ConnectorHandshake(CLIENT, SECRET), ListenerHandshake(REPLICA, SECRET)
-    other = {"ensemble": "default", "member": ["replica", 7, 7], "python": PYTHON_MINOR, "protocol": PROTOCOL_VERSION}
+    other = {"ensemble": "default", "member": ["client", 7, 7], "python": PYTHON_MINOR, "protocol": PROTOCOL_VERSION}
     hello = decode(connector.start())
     if side == "connector":
         hello[1] = other
@@ -214,3 +215,13 @@ def test_a_refusal_that_no_listener_sends_is_a_protocol_violation() -> None:
 def test_an_empty_secret_is_refused(make: type[ConnectorHandshake] | type[ListenerHandshake]) -> None:
     with pytest.raises(ConfigurationError, match="secret is empty"):
         make(CLIENT, b"")
+
+
+@pytest.mark.parametrize("role", list(Role))
+def test_only_callers_and_gateways_of_the_last_release_are_admitted(role: Role) -> None:
+    of_last_release = Hello(PeerIdentity(REPLICA.ensemble, Member(role, 1, 1), protocol=3), bytes(32))
+    step = ListenerHandshake(REPLICA, SECRET).receive(msgspec.msgpack.encode(of_last_release))
+    is_caller = role in (Role.CLIENT, Role.GATEWAY)
+    assert step.refusal is (None if is_caller else RefusalReason.PROTOCOL)
+    ours = ConnectorHandshake(of_last_release.identity, SECRET)
+    assert (decode(ours.start())[1]["protocol"] == 3) is is_caller

@@ -17,7 +17,6 @@ INSIDE = {
     "_NotReady": "fetch_ticket, which asks again.",
     "TLSFailed": "A connection.",
     "OtherFormat": "The search for data on the disks, which reports it as a refusal to start.",
-    "OtherVersion": "A client, or the reader of a record. To users it is a ConfigurationError.",
     "ClaimLost": "init, which looks at the archive again. To users it is a ConfigurationError.",
     "WrongMember": "A connection.",
 }

@@ -14,6 +14,7 @@ from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, encode
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
+from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
 from concoord_ray.replication import service as service_module
 from concoord_ray.replication.service import ToClient
 from concoord_ray.runtime.context import current, now
@@ -717,7 +718,7 @@ def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role
     newcomer = Member(kind, 9, 9)
     service = cluster.leader.service
     service.connected(newcomer, cluster.now_s)
-    assert service.to_clients == [(newcomer, Leading())]
+    assert service.to_clients == [(newcomer, Leading(RELEASE, OLDEST_CALLER))]
     service.to_clients.clear()
     isolate_acceptors(cluster)
     while service.replica.is_leader:

@@ -307,7 +307,7 @@ def test_clients_that_reach_their_gateway_long_before_the_leader_keep_all_invari
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def connected(tracker: CallTracker, member: Member) -> None:
-        believed.append(member == tracker._gateways_leader)
+        believed.append(member == tracker._gateways_news.leader)
         real(tracker, member)
 
     real, believed = CallTracker.connected, list[bool]()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -16,7 +17,7 @@ from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
 from tests.api.lifecycle.conftest import Cluster
@@ -49,7 +50,7 @@ def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
     gcs.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
     assert gcs.is_running(plan)
     assert gcs.find_layout(plan).size == Size(5, 5)
-    assert len(cluster.store.records) == 1
+    assert len(cluster.store.keys("plan:")) == 1
     assert gcs.mark_ending(plan)
     assert gcs.find_record("here").is_ending
     assert not gcs.is_active(plan)
@@ -175,3 +176,31 @@ def test_one_of_several_concurrent_proposals_succeeds() -> None:
         assert gcs.find_plan("here") == plan
         gcs.mark_ending(plan)
         gcs.erase(plan)
+
+
+def stored_by_the_last_release(cluster: Cluster) -> None:
+    """Drop what release 0.3.0 does not know from the record, and a setting as if that were new too."""
+    (key,) = cluster.store.keys("plan:")
+    value = msgspec.msgpack.decode(cluster.store.records[key])
+    del value["release"], value["writer"], value["plan"]["config"]["max_objects"]
+    cluster.store.records[key] = msgspec.msgpack.encode(value)
+
+
+def test_a_caller_of_the_last_release_cannot_drop_the_release_or_a_setting(cluster: Cluster) -> None:
+    plan = begun(Plan("here", "e" * 32, b"s" * 32, Config(max_objects=7)))
+    stored_by_the_last_release(cluster)
+    assert gcs.find_run(plan) == Run(plan)
+    gcs.erase(plan)
+    assert cluster.store.keys("origin:") == []
+
+
+@pytest.mark.parametrize("refused", [shutdown, recover, partial(init, timeout_s=0)])
+def test_a_run_of_the_last_release_is_not_stopped_or_started(cluster: Cluster, refused: Callable[[str], Any]) -> None:
+    plan = plan_of()
+    assert gcs.propose(Run(plan, release="0.3.0"), gcs.find_record("here"))
+    stored_by_the_last_release(cluster)
+    gcs.add_events(plan, [gcs.LoggedEvent(0, "kind", "text")])
+    before = dict(cluster.store.records)
+    with pytest.raises(OtherVersion, match=r"'here' has 0\.3\.0.*concoord.restart"):
+        refused("here")
+    assert (cluster.store.records, cluster.running) == (before, set())

@@ -1,0 +1,29 @@
+"""The real last release of the package, from the repository's history."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pytest
+
+LAST_RELEASE, _COMMIT = "0.3.0", "f533ac6282363f40a3a7974a4bf6053915eb361d"
+_ROOT = Path(__file__).resolve().parents[2]
+
+
+def unpack_last_release(folder: Path) -> str:
+    """Put the last release into ``folder``, and return it as a value for ``PYTHONPATH``.
+
+    Skips the test in a checkout without history, such as a source distribution.
+    """
+    command = ["git", "archive", "--format=zip", _COMMIT, "concoord_ray"]
+    packed = subprocess.run(command, cwd=_ROOT, capture_output=True, timeout=60, check=False)
+    if packed.returncode:
+        pytest.skip(f"release {LAST_RELEASE} is not in this checkout's history: {packed.stderr.decode().strip()}")
+    zipfile.ZipFile(io.BytesIO(packed.stdout)).extractall(folder)
+    about = folder / f"concoord_ray-{LAST_RELEASE}.dist-info"
+    about.mkdir(exist_ok=True)
+    (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: concoord_ray\nVersion: {LAST_RELEASE}\n")
+    return str(folder)
