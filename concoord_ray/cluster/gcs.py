@@ -309,8 +309,10 @@ def find_record(name: str) -> NameRecord:
             f"stop it. Nothing was changed. Use that release here too. To update, call concoord.shutdown({name!r}) "
             f"with that release, and only then install this one on every node."
         )
-    run = msgspec.msgpack.decode(value, type=Run | None)
-    return NameRecord(name, number, run if found is None or found.writer == RELEASE else _with_origin(run))
+    if found is None:
+        return NameRecord(name, number)
+    run = msgspec.msgpack.decode(value, type=Run)
+    return NameRecord(name, number, run if found.writer == RELEASE else _with_origin(run))
 
 
 def _with_origin(run: Run) -> Run:

@@ -90,7 +90,7 @@ def _default(field: types.Field) -> str:
 def _shape_of(code: Any) -> list[str]:
     """Return the version of a class's tag, and its fields. For other code, return its required parameters."""
     tagged = tags.reduce_tagged(code)
-    fields = getattr(code, "__struct_fields__", None) or getattr(code, "_fields", ())
+    fields: Any = getattr(code, "__struct_fields__", None) or getattr(code, "_fields", ())
     if dataclasses.is_dataclass(code):
         fields = [each.name for each in dataclasses.fields(code)]
     elif inspect.isfunction(code):

@@ -22,7 +22,7 @@ class Overdrawn(Exception):
 
 
 @concoord.replicated
-class Account:
+class Account(concoord.Typed):
     def __init__(self, balance: int = 0) -> None:
         self.balance, self.lock = balance, concoord.Lock()
 
@@ -42,15 +42,15 @@ class Account:
 
 
 def call_locks(new: Any) -> None:
-    for cls in (concoord.Lock, concoord.RLock):
-        lock = new(cls)
+    locks = [new(concoord.Lock), new(concoord.RLock)]
+    for lock in locks:
         with lock.holding(ttl=60) as token:
             lock.extend(60)
             assert lock.inspect().holders[0].token == token
         assert ray.get(lock.acquire.remote())
         lock.release()
-    with concoord.MultiLock([lock, new(concoord.Lock)]):
-        assert lock.locked()
+    with concoord.MultiLock(locks):
+        assert locks[1].locked()
     shared = new(concoord.RWLock)
     for block in (shared.read, shared.write):
         with block():
@@ -108,7 +108,7 @@ def call_values(new: Any) -> None:
 
 
 def call_own_class(name: str, ensemble: str) -> None:
-    account = Account.options(name=name, ensemble=ensemble).remote(1)
+    account: Any = Account.options(name=name, ensemble=ensemble).remote(1)
     reached = account.reach.remote(3)
     assert ray.get(account.add.remote(2)) == {"balance": 3, "account": account}
     assert (ray.get(reached), concoord.get(name, ensemble=ensemble).read()) == (3, 3)
@@ -116,7 +116,7 @@ def call_own_class(name: str, ensemble: str) -> None:
         ray.get(account.add.remote(-9))
     assert concoord.inspect(name, ensemble=ensemble).info.class_name == "Account"
     assert concoord.upgrade(account, Account, force=True).read() == 3
-    accounts = Account.options(name=f"{name}s", ensemble=ensemble).keyed(5)
+    accounts: Any = Account.options(name=f"{name}s", ensemble=ensemble).keyed(5)
     assert (accounts[17].add(1)["balance"], list(accounts.keys())) == (6, [17])
     assert {name, f"{name}s"} <= set(concoord.list_objects(ensemble=ensemble))
     concoord.delete(account)
