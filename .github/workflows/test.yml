@@ -30,8 +30,8 @@ jobs:
           - { target: test, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
-        with: {fetch-depth: 0} # The tests run the last release, from the history.
         with:
+          fetch-depth: 0 # The tests run the last release, from the history.
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

@@ -20,8 +20,8 @@ jobs:
     timeout-minutes: 40
     steps:
       - uses: actions/checkout@v5
-        with: {fetch-depth: 0} # The tests run the last release, from the history.
         with:
+          fetch-depth: 0 # The tests run the last release, from the history.
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
@@ -39,8 +39,8 @@ jobs:
         section: [deployments, examples, pythons, sim-mutants]
     steps:
       - uses: actions/checkout@v5
-        with: {fetch-depth: 0} # The tests run the last release, from the history.
         with:
+          fetch-depth: 0 # The tests run the last release, from the history.
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
