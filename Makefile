@@ -24,11 +24,11 @@ LOOPBACK := RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples versions constraints clean
+.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples libraries quick versions constraints clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
-	@echo "make setup | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | versions | constraints | clean"
+	@echo "make setup | quick | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | libraries | versions | constraints | clean"
 
 setup: $(DEV)
 
@@ -50,6 +50,18 @@ examples:
 	$(PYTHON) -m venv $(VENV)/examples
 	$(PINNED) $(VENV)/examples/bin/python -m pip install --quiet --disable-pip-version-check '.[archive,examples]' pytest-timeout
 	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
+
+# In an environment of their own too. The files are those that name one of the libraries, and here no test may be skipped.
+LIBRARIES := torch==2.13.0 pyarrow polars scipy scikit-learn
+libraries:
+	$(PYTHON) -m venv $(VENV)/libraries
+	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
+	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) \
+	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn)"|cls\.needs' tests)
+
+# The tests that need no Ray and little time. For another Python: make quick PYTHON=python3.14 VENV=.venv/3.14
+quick: $(DEV)
+	CONCOORD_SIM_SEEDS=2 $(BIN)/python -m pytest -m "not (ray or slow)" $(ARGS)
 
 docs: $(DEV)
 	$(BIN)/mkdocs build --strict

@@ -10,7 +10,7 @@ import signal
 import site
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,18 @@ QUICK_SEEDS = 2
 #: The fixtures that stay until the last test on Ray has ended, and how late a file that uses them runs. An idle
 #: ensemble takes a good part of a core, so none starts before it has to.
 SHARED = {"cluster": 1, "ensemble": 2, "concoord_ensemble": 3}
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.skipped and item.config.getoption("--no-skips"):
+        report.outcome = "failed"
+    return report
 
 
 def pytest_report_header() -> str:

@@ -26,6 +26,7 @@ jobs:
       matrix:
         include:
           - { target: lint, python: "3.11" }
+          - { target: libraries, python: "3.11" }
           - { target: test, python: "3.10" }
           - { target: test, python: "3.14" }
     steps:

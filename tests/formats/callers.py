@@ -75,7 +75,7 @@ def _text_of(kind: Any, records: dict[str, Any]) -> str:
     if name not in records:
         lines = records[name] = []
         if isinstance(kind, types.EnumType):
-            lines += [f"{each.name} = {each.value}" for each in kind.cls]
+            lines += [f"{each.name} = {each.value}" for each in kind.cls.__members__.values()]
         else:
             is_array = getattr(kind, "array_like", isinstance(kind, types.NamedTupleType))
             lines.append(f"{'array' if is_array else 'map'}, tag {getattr(kind, 'tag', None)}")

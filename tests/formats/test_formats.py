@@ -47,6 +47,7 @@ from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
+ZIPPED = [path for path in BACKUPS if path.with_suffix(".zip").exists()]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -123,8 +124,9 @@ def check_additions_of_format_2(another: Client, ids: dict[str | None, int]) -> 
     assert another.call(ids["full"], "get_many", 2) == ["next"]
 
 
-def test_the_present_format_has_golden_files_of_two_pythons() -> None:
-    assert len([path for path in BACKUPS if path.name.startswith(f"format{STATE_FORMAT}-")]) >= 2
+@pytest.mark.parametrize("python", ["310", "311", "312", "314"])
+def test_every_format_has_golden_files_of_the_pythons_that_are_tested(python: str) -> None:
+    assert {f"format{each + 1}-python{python}" for each in range(STATE_FORMAT)} <= {path.stem for path in BACKUPS}
 
 
 @each_of(OURS)
@@ -162,7 +164,7 @@ def test_shipped_objects_get_the_methods_of_this_release(path: Path, from_backup
     assert holder.call(ids["timed"], "extend", 60) is True
 
 
-@each_of(BACKUPS)
+@each_of(ZIPPED)
 def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> None:
     """Each yields the snapshot and the slots that the other tests execute."""
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
@@ -191,7 +193,7 @@ def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> N
         assert tuple(each.pvalue.value for each in storage.load() if isinstance(each, Accepted)) == values
 
 
-@each_of([path for path in OURS if path.name.startswith("format1-")])
+@each_of([path for path in ZIPPED if path.name.startswith("format1-")])
 def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
     path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

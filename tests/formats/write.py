@@ -1,4 +1,4 @@
-"""Write golden files of the present format: ``python -m tests.formats.write``, under two versions of Python.
+"""Write golden files of the present format: ``python -m tests.formats.write``, under Python 3.10, 3.11, 3.12 and 3.14.
 
 A ``.log`` has all slots of a small history, and a ``.backup`` the state in the middle of it. A ``.zip`` has the same
 history as an archive, a replica's directory and an acceptor's directory. Files are never replaced.
@@ -39,7 +39,7 @@ from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.code_versions import ship_by_value
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.callers import BlockId, CallSite
+from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, LinkShards, ObjectInfo, encode_message
 from concoord_ray.protocol.families import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
@@ -59,7 +59,8 @@ ATTRIBUTES = FOLDER / "attributes.json"
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
     """Return the command that the decorator sends to create an object, without the path of its source."""
     command = concoord.ReplicatedClass[..., Any](cls, name=name)._creation(args, kwargs)
-    return msgspec.structs.replace(command, owner="main", about=msgspec.structs.replace(command.about, place=""))
+    about = msgspec.structs.replace(command.about, place="")
+    return msgspec.structs.replace(command, owner="main", about=about, creator=Creator("", "app.py", 1))
 
 
 def _create(client: Client, name: str, cls: Any, *args: Any, **kwargs: Any) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime as dt
-import importlib.util
 import random
 import secrets
 import shutil
@@ -30,20 +29,17 @@ class Order(BaseModel):
 
 
 class OrdersState:
-    def __init__(self, *, has_torch: bool) -> None:
-        self.has_torch = has_torch
+    def __init__(self) -> None:
         self.rows: list[tuple[Any, ...]] = []
 
     def place(self) -> str:
         import numpy as np
         import pandas as pd
+        import torch
 
         sample = pd.Series(range(1000)).sample(3).tolist()
         row: list[Any] = [Order(), pd.Timestamp.now(), sample, np.random.default_rng().random(), random.random()]
-        if self.has_torch:
-            import torch
-
-            row.append(torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.Dropout())(torch.randn(2)).tolist())
+        row.append(torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.Dropout())(torch.randn(2)).tolist())
         self.rows.append((*row, time.monotonic()))
         return repr(self.rows[-1])
 
@@ -58,10 +54,11 @@ Orders = concoord.replicated(OrdersState)
 def test_answered_values_survive_kills_a_replacement_a_restart_and_the_archive(
     own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    pytest.importorskip("torch")
     settings: dict[str, Any] = {"replicas": 2, "acceptors": 1, "archive": f"file://{tmp_path}/bucket"}
     settings |= {"archive_takeover_s": 1.0, "method_timeout_s": 120.0}
     name = own_ensemble(storage=str(tmp_path / "disks"), **settings).name
-    Orders.options(name="orders", ensemble=name).remote(has_torch=importlib.util.find_spec("torch") is not None)
+    Orders.options(name="orders", ensemble=name).remote()
     answered: list[str] = []
 
     def check_and_place() -> None:
