@@ -160,6 +160,9 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     compares: bool = False
     #: The leader's digests of its replies in earlier slots, in order.
     replied: tuple[ReplyDigests, ...] = ()
+    #: Deadlines after this time are left to later slots, even if they are due, so that a burst of them does not hold up
+    #: other calls. None leaves none. The leader decides it, so that no object's timers depend on those of the others.
+    horizon_ns: int | None = None
 
 
 class MethodFlag(IntFlag):

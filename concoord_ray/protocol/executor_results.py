@@ -110,6 +110,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     unchecked_slot: int = 0
     #: One fault for each slot and object whose replies are not those in the log (Rule R25).
     differing: list[FaultRecord] = []
+    #: For the next ``Batch.horizon_ns``.
+    horizon_ns: int | None = None
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

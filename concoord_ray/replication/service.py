@@ -404,8 +404,9 @@ class Service:
         self._time_ns = 0
         self._time_at_s = now_s
         self._next_deadline_ns: int | None = None
-        #: The latest stamp that this leadership has proposed, and its slot.
-        self._stamped_ns = self._stamped_slot = -1
+        self._horizon_ns: int | None = None
+        #: The latest slot that this leadership has stamped, and the time up to which it handles deadlines.
+        self._stamped_slot = self._handled_ns = -1
         #: When the replicas should compare their states, whether that time has come, and the last slot that this
         #: leadership has proposed for it.
         self._compare_at_ns: int | None = None
@@ -497,7 +498,7 @@ class Service:
         Returns None if there is no deadline, if that slot is proposed already, or if this replica does not lead.
         """
         deadline_ns = self._next_deadline_ns
-        if deadline_ns is None or deadline_ns <= self._stamped_ns or not self._leadership[0]:
+        if deadline_ns is None or deadline_ns <= self._handled_ns or not self._leadership[0]:
             return None
         return (deadline_ns - self.now_ns(now_s)) / 1e9
 
@@ -598,6 +599,7 @@ class Service:
         if self.readings.early:
             self.readings.applied(applied.next_slot)
         self._next_deadline_ns, self._compare_at_ns = applied.next_deadline_ns, applied.compare_at_ns
+        self._horizon_ns = applied.horizon_ns
         self._backlog.applied(applied.next_slot)
         self._overfull, self.last_token = applied.crowded, applied.last_token
         while self.unchecked and (slot := next(iter(self.unchecked))) < applied.unchecked_slot:
@@ -677,7 +679,7 @@ class Service:
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
-        if deadline_ns is not None and self._stamped_ns < deadline_ns <= self.now_ns(now_s) and self._may_stamp():
+        if deadline_ns is not None and self._handled_ns < deadline_ns <= self.now_ns(now_s) and self._may_stamp():
             self._propose((), now_s, wall_ns)
         if self.stall.slot is not None and self.stall.needs_slot and self._may_stamp():
             self._propose((), now_s, wall_ns)
@@ -773,12 +775,14 @@ class Service:
         fault_records: tuple[FaultRecord, ...] = (),
         compares: bool = False,
     ) -> None:
-        self._stamped_ns = self.now_ns(now_s)
+        stamp_ns, horizon_ns = self.now_ns(now_s), self._horizon_ns
+        self._handled_ns = stamp_ns if horizon_ns is None else min(stamp_ns, horizon_ns)
         applied, raised = self.applied_slot, tuple(self._raised)
         outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
         rules = RULES_VERSION, self._entropy(ENTROPY_BYTES), compares
-        head = self._stamped_ns, wall_ns, entries, b"", self._overfull, applied, fault_records
-        batch = Batch(*head, *outcomes, *rules, replied=self._take_replied() if self.unchecked else ())
+        head = stamp_ns, wall_ns, entries, b"", self._overfull, applied, fault_records
+        replied = self._take_replied() if self.unchecked else ()
+        batch = Batch(*head, *outcomes, *rules, replied=replied, horizon_ns=horizon_ns)
         self._checked_slot = applied
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
@@ -827,7 +831,7 @@ class Service:
             return
         was_leader, self._leadership = self._leadership[0], leadership
         if serves and not was_leader:
-            self._stamped_ns = self._stamped_slot = self._comparing_slot = -1
+            self._handled_ns = self._stamped_slot = self._comparing_slot = -1
             self._checked_slot, self._proposed_below, self._replied_at_s = self.applied_slot, 0, now_s
             self._restart_leases(now_s)
             # The leases in a recovered state have length 0, so their sessions end before the first call.

@@ -493,11 +493,12 @@ class Calls(TableEffects):
     # Timers.
 
     def fire_timers(self) -> bool:
-        """Handle every alarm and call timeout that is due at ``state.time_ns``. Returns whether there was one."""
+        """Handle every alarm and call timeout that is due, up to the horizon. Returns whether there was one."""
         state = self.state
         fired = False
         growth: dict[int, int] = {}
-        while (due := state.timers.pop_due(state.time_ns)) is not None:
+        until_ns = state.time_ns if state.horizon_ns is None else min(state.time_ns, state.horizon_ns)
+        while (due := state.timers.pop_due(until_ns)) is not None:
             # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
             if state.objects.group(object_id_of(due)) is None:
                 continue

@@ -106,6 +106,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     group_leads_ns: dict[int, int] = {}
     #: By slot, the replies whose digests the leader has yet to log.
     unchecked: dict[int, SlotReplies] = {}
+    #: The ``Batch.horizon_ns`` that came with the last stamp.
+    horizon_ns: int | None = None
 
 
 class _StoredSession(msgspec.Struct, array_like=True):
@@ -176,6 +178,7 @@ class ReplicatedState(_PlainState, kw_only=True):
     def set_clocks(self, batch: Batch) -> None:
         """Move the clocks to the stamps of a batch, and take the time that has passed off the leads."""
         passed_ns, wall_passed_ns = batch.stamp_ns - self.time_ns, batch.wall_ns - self.wall_ns
+        self.horizon_ns = batch.horizon_ns
         if passed_ns > 0:
             self.time_ns = batch.stamp_ns
         # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.

@@ -5,7 +5,8 @@ clock, the address of an object, or the order of a set.
 
 Ensemble time moves only with a batch's stamp. Every deadline that the stamp has passed is handled, in order, before the
 batch's own commands. So a timeout is an event in the log, with the same outcome everywhere; and a call that finds a
-free permit is granted it, however short its timeout was.
+free permit is granted it, however short its timeout was. Only if thousands of deadlines are due at once, the later ones
+are left to the next slots (``Batch.horizon_ns``).
 """
 
 from __future__ import annotations
@@ -251,7 +252,7 @@ class StateMachine:
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
-            applied.is_alarm_next = state.timers.is_alarm_next()
+            applied.is_alarm_next, applied.horizon_ns = state.timers.is_alarm_next(), state.timers.horizon_ns()
             calls.may_have_timers = applied.next_deadline_ns is not None
         if state.size is not None:
             applied.size, applied.resized_slot = state.size, state.resized_slot

@@ -19,6 +19,7 @@ from concoord_ray.replication import service as service_module
 from concoord_ray.replication.service import ToClient
 from concoord_ray.runtime.context import current, now
 from concoord_ray.runtime.methods import readonly
+from concoord_ray.state_machine.tables import deadlines
 from tests.state_machine.log import calling, refused
 from tests.state_machine.samples import Register
 from tests.support.cluster import Client, Cluster, entry_of
@@ -736,3 +737,22 @@ def test_gateways_can_probe_the_leader(cluster: Cluster) -> None:
     service.to_clients.clear()
     service.receive_client(gateway, KeepAlive(0, 17), cluster.now_s)
     assert service.to_clients == [(gateway, Kept(0, 17))]
+
+
+@pytest.mark.parametrize("kills_leader", [False, True])
+def test_a_burst_of_timeouts_is_spread_over_slots_with_other_calls_between_them(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kills_leader: bool
+) -> None:
+    monkeypatch.setattr(deadlines, "_PER_SLOT", 10)
+    waiter, other = cluster.client(), cluster.client()
+    semaphore, counter = waiter.create(Semaphore, 0), other.create(Counter)
+    seqs = [waiter.submit(calling(semaphore, "acquire", timeout=0.1 + n / 1e6)) for n in range(100)]
+    cluster.settle()
+    cluster.now_s += 0.2
+    assert other.call(counter, "increment") == 1
+    assert 0 < sum(seq in waiter.ended for seq in seqs) < 50
+    if kills_leader:
+        cluster.kill(cluster.leader.me.index)
+    cluster.run(2.0)
+    assert [seq for seq in waiter.ended if seq in seqs] == seqs
+    assert {waiter.result(seq) for seq in seqs} == {False}

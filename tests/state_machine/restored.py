@@ -33,7 +33,7 @@ class RestoredLog(Log):
         self.batches.append(batch)
         self.applied, other = outcomes
         assert comparable(self.applied.replies) == comparable(other.replies)
-        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": []}  # No state.
+        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": [], "horizon_ns": None}  # No state.
         assert replace(self.applied, **local) == replace(other, **local)
         return self.applied.replies
 

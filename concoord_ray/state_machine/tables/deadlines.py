@@ -10,6 +10,8 @@ from concoord_ray.runtime.context import Alarm, Waiter
 
 #: The heap is not cleaned while it has fewer deadlines than this.
 _SLACK = 64
+#: About this many deadlines come before the horizon. Handling them takes some 10 ms.
+_PER_SLOT = 1000
 #: The deadline of a timer that has come due while its object is suspended. Ensemble time never reaches it.
 ON_HOLD_NS = 1 << 62
 
@@ -39,6 +41,8 @@ class Deadlines:
         self.n_set = 0
         #: Size of the heap at which dead deadlines are removed.
         self._limit = _SLACK
+        #: The last result of ``horizon_ns``, and the number of additions and removals at which it is computed again.
+        self._horizon_ns = self._stale_at = 0
 
     def __len__(self) -> int:
         return len(self._heap)
@@ -73,6 +77,20 @@ class Deadlines:
     def is_alarm_next(self) -> bool:
         """Return whether the earliest deadline is an alarm's."""
         return self.next_deadline_ns() is not None and type(self._heap[0].of) is Alarm
+
+    def horizon_ns(self) -> int | None:
+        """Return the time by which about ``_PER_SLOT`` deadlines are due, or None if there are no more than that.
+
+        It is not before the next deadline. Replicas may get different results, so only ``Batch.horizon_ns`` counts.
+        """
+        if self.next_deadline_ns() is None or len(self._heap) <= _PER_SLOT:
+            return None
+        if (changes := 2 * self.n_set - len(self._heap)) >= self._stale_at:
+            first = [heapq.heappop(self._heap) for _ in range(_PER_SLOT)]
+            for each in first:
+                heapq.heappush(self._heap, each)
+            self._horizon_ns, self._stale_at = first[-1].deadline_ns, changes + _PER_SLOT // 2
+        return self._horizon_ns
 
     def pop_due(self, now_ns: int) -> Waiter | Alarm | None:
         """Remove and return the waiter or alarm that is due first, and clear its deadline.
