@@ -89,6 +89,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.protocol.lineage import lineage_of
+from concoord_ray.protocol.releases import addition_in
 from concoord_ray.ray_private.worker import is_forked, own_job
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
@@ -196,6 +197,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
     def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> H_co:
         _warn_of_libraries(connection, self._cls)
+        connection.client.tracker.note_task(creation.owner)
         with _advising_take_over(connection):
             info: ObjectInfo = connection.client.call(creation)
         return self._handle(connection, creation, info, texts)
@@ -219,6 +221,7 @@ class ReplicatedClass(Generic[P, H_co]):
         creation = self._creation(*given, texts := self._texts(*given))
         if _compared.get(self._cls) != connection.plan.run_id:
             await asyncio.to_thread(_warn_of_libraries, connection, self._cls)
+        connection.client.tracker.note_task(creation.owner)
         with _advising_take_over(connection):
             info: ObjectInfo = await connection.client.call_async(creation)
         return self._handle(connection, creation, info, texts)
@@ -257,7 +260,7 @@ class ReplicatedClass(Generic[P, H_co]):
         for name in ensembles:
             check_ensemble(used, name)
         site = call_site(calling_line(), "", "", False, False)
-        return Create(
+        creation = Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
             class_id=described.about.class_id,
@@ -275,6 +278,7 @@ class ReplicatedClass(Generic[P, H_co]):
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(own_job(), site.file, site.line),
         )
+        return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
 
 def _has_ray() -> bool:

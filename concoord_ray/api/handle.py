@@ -295,7 +295,7 @@ class Method(Generic[P, R]):
         if block is None and running_blocks():
             block = current_block(client, self._handle.concoord_info(), owner, is_acquire=self._flags & TAKES != 0)
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
-            client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
+            client.tracker.note_task(owner)
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)

@@ -37,7 +37,6 @@ from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
 from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
-from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.releases import addition_in
 from concoord_ray.roles.member_directory import Directory
@@ -216,8 +215,7 @@ class _ProxiedObject(NamedTuple):
         self, client: Client, owner: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call:
         """Build the ``Call`` command for a method, with the given ``owner``."""
-        if IN_TASK in owner:
-            client.tracker.tasks[owner.partition(IN_TASK)[2]] = 0
+        client.tracker.note_task(owner)
         info, encoded = self.info, self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()
         block = current_block(client, info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)

@@ -68,6 +68,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import (
     OWN,
     PLAIN,
@@ -319,6 +320,11 @@ class CallTracker(LeaderClient):
         """The release of the last known leader; None before the first."""
         leading = self.requests.leading
         return None if leading is None else leading.release
+
+    def note_task(self, owner: str) -> None:
+        """Watch for the end of a caller's Ray task, if it has one, since its next command may acquire something."""
+        if IN_TASK in owner:
+            self.tasks[owner.partition(IN_TASK)[2]] = 0
 
     def is_handing_over(self) -> bool:
         """Return whether calls wait for a hand-over to another cluster that is making progress."""

@@ -36,7 +36,10 @@ class _WatchedHandle(Protocol):
 class _WatchByCalls(Watch[K, V]):
     """An iterator over an object's changes. When its buffer is empty, it calls the object's ``changes`` method."""
 
-    def __init__(self, watched: _WatchedHandle, ensemble: str, reader: str, after: int, timeout: float | None) -> None:
+    def __init__(
+        self, watched: _WatchedHandle, ensemble: str, reader: dict[str, Any], after: int, timeout: float | None
+    ) -> None:
+        """``reader`` has the keywords that tell the object who reads, and which keys."""
         self.version = after
         self._ensemble = ensemble
         self._watched = watched
@@ -79,7 +82,7 @@ class _WatchByCalls(Watch[K, V]):
                 f"delivered. Call watch() without a version, then read the object's contents again."
             )
         try:
-            yield client, make("changes", (self.version, self._timeout_s), {"limit": limit, "reader": self._reader})
+            yield client, make("changes", (self.version, self._timeout_s), {"limit": limit, **self._reader})
         except ResultTooLarge:
             if limit == 1:
                 raise
@@ -101,24 +104,33 @@ class _WatchByCalls(Watch[K, V]):
         return self._received.popleft()
 
 
+def _new_reader(**only: Any) -> dict[str, Any]:
+    """Return the keywords for the calls of a new watch. Those that are None are left out, for older ensembles."""
+    return {"reader": secrets.token_hex(8), **{name: value for name, value in only.items() if value is not None}}
+
+
 class WatchMethod:
     """The ``watch`` method of a handle or proxy."""
 
     def __init__(self, watched: _WatchedHandle) -> None:
         self._watched = watched
 
-    def __call__(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
+    def __call__(
+        self, after: int | None = None, *, timeout: float | None = None, key: Any = None, prefix: Any = None
+    ) -> Watch[Any, Any]:
         """Start a watch. This blocks for one call, which makes the object record its changes from then on."""
         client, make = self._watched.concoord_caller()
-        reader = secrets.token_hex(8)
-        latest = client.call(make("version", (), {"reader": reader}), wait_s=seconds_of(timeout))
+        reader = _new_reader(key=key, prefix=prefix)
+        latest = client.call(make("version", (), reader), wait_s=seconds_of(timeout))
         return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
-    async def aio(self, after: int | None = None, *, timeout: float | None = None) -> Watch[Any, Any]:
+    async def aio(
+        self, after: int | None = None, *, timeout: float | None = None, key: Any = None, prefix: Any = None
+    ) -> Watch[Any, Any]:
         """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
-        reader = secrets.token_hex(8)
-        latest = await client.call_async(make("version", (), {"reader": reader}), wait_s=seconds_of(timeout))
+        reader = _new_reader(key=key, prefix=prefix)
+        latest = await client.call_async(make("version", (), reader), wait_s=seconds_of(timeout))
         return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:

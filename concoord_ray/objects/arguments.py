@@ -8,14 +8,20 @@ import operator
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
-from concoord_ray.protocol.commands import RULES_0_1
-from concoord_ray.runtime.context import executing
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_3
+from concoord_ray.runtime.context import current, executing
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 #: ``threading.TIMEOUT_MAX`` of 64-bit Linux. It is fixed here, since replicas must agree on it.
 TIMEOUT_MAX_S = 9223372036.0
+
+
+def refuse_in_log_of_0_3(keyword: str) -> None:
+    """Raise the TypeError that release 0.3.0 has raised for a keyword that it lacked, if its log is being replayed."""
+    if current().effects.rules_version <= RULES_0_3:
+        raise TypeError(f"got an unexpected keyword argument {keyword!r}")
 
 
 def lock_timeout_s(blocking: bool, timeout: float) -> float | None:

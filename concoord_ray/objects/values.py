@@ -15,15 +15,17 @@ from typing import Any, Generic, cast
 
 from typing_extensions import TypeVar, override
 
-from concoord_ray.objects.arguments import whole_number
+from concoord_ray.errors import IdempotencyError
+from concoord_ray.objects.arguments import refuse_in_log_of_0_3, whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.pickling.opaque_values import for_reader, opened
 from concoord_ray.pickling.values import builtin_pickle
+from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import KeepsTimes, current
+from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 from concoord_ray.runtime.methods import readonly, stores
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
@@ -191,6 +193,36 @@ class AtomicLong(AtomicReference[int]):
         return operator.index(value)
 
 
+@stored("EphemeralKeys")
+class _EphemeralKeys(Primitive):
+    """The keys of a map's ephemeral items. The scope that has written such an item holds it, as it would a lock."""
+
+    def __init__(self, items: Map[Any, Any], container: object) -> None:
+        """``container`` is the map itself, or the set that is made of it."""
+        self.object_id = current().effects.id_of(self.object_id, container)
+        self._map = items
+        #: The writer of each key, and the keys of each writer.
+        self.writers: dict[Any, Scope] = {}
+        self._keys: dict[Scope, dict[Any, None]] = {}
+
+    def assign(self, key: Any, writer: Scope | None) -> None:
+        """Let a key end with ``writer`` from now on; with None, it is not ephemeral any more."""
+        if (before := self.writers.pop(key, None)) is not None:
+            del self._keys[before][key]
+            if not self._keys[before]:
+                del self._keys[before]
+                current().effects.holds_no_more(before, self)
+        if writer is not None:
+            self.writers[key] = writer
+            self._keys.setdefault(writer, {})[key] = None
+            current().effects.holds(writer, self)
+
+    @override
+    def _release_scope(self, scope: Scope) -> None:
+        for key in list(self._keys.get(scope, ())):
+            self._map._drop(key)
+
+
 @stored("Map")
 @stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
 class Map(Watchable[K, V], KeepsTimes):
@@ -203,7 +235,11 @@ class Map(Watchable[K, V], KeepsTimes):
     A ``ttl`` counts down as a timer does: a wrong clock does not affect it, and it pauses while the whole ensemble is
     stopped.
 
-    The constructor's ``ttl`` applies only to ``items``: it is not a default for later writes.
+    With ``ephemeral=True`` an item ends as a lock of its writer would: with the writer's Ray task, process or session,
+    or sooner by its ``ttl``. Each write sets this again too, so a key belongs to its last writer, and stays for good if
+    that has not asked for ``ephemeral``. Such a write cannot have an idempotency key, nor be made by a timer.
+
+    The constructor's ``ttl`` and ``ephemeral`` apply only to ``items``: they are no defaults for later writes.
 
     A timer removes expired items, and watchers see each removal as a deletion. This happens within 0.05 s of the
     expiry, plus a second for each 50,000 items that have a ``ttl``.
@@ -212,12 +248,16 @@ class Map(Watchable[K, V], KeepsTimes):
     #: The timer of the next search for expired items, and the value of ``_now()`` at which it is due.
     _sweep_timer: Timer | None = None
     _sweep_at = math.inf
+    _ephemeral: _EphemeralKeys | None = None
+    _HAS_KEYS = True
 
-    def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None) -> None:
+    def __init__(
+        self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), ttl: float | None = None, *, ephemeral: bool = False
+    ) -> None:
         self._items: dict[K, V] = {}
         #: The expiry time of each item that has a time to live. The item that was checked longest ago comes first.
         self._expiry: OrderedDict[K, float] = OrderedDict()
-        self.update(items, ttl)
+        self.update(items, ttl, **({"ephemeral": True} if ephemeral else {}))  # A subclass's may lack the keyword.
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} with {len(self._items)} entries>"
@@ -279,45 +319,47 @@ class Map(Watchable[K, V], KeepsTimes):
         return [(key, for_reader(self, value)) for key, value in self._live()]
 
     @method
-    def set(self, key: K, value: V, ttl: float | None = None) -> None:
-        """Set the value of ``key``. The item expires after ``ttl`` seconds, or never if ``ttl`` is None."""
-        self._write(key, value, _checked_ttl(ttl))
+    def set(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> None:
+        """Set the value of ``key``. The item ends after ``ttl`` seconds, and if ``ephemeral`` with its writer."""
+        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral))
 
     @method
-    def update(self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None) -> None:
-        """Set several items, all with the same ``ttl``."""
-        entries, ttl = dict(items), _checked_ttl(ttl)
+    def update(
+        self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None, *, ephemeral: bool = False
+    ) -> None:
+        """Set several items, all with the same ``ttl`` and ``ephemeral``."""
+        entries, ttl, writer = dict(items), _checked_ttl(ttl), self._writer(ephemeral)
         for key, value in entries.items():
-            self._write(key, value, ttl)
+            self._write(key, value, ttl, writer)
 
     @method
-    def put(self, key: K, value: V, ttl: float | None = None) -> V | None:
+    def put(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
         """Set the value of ``key``. Return the old value, or None if the key was missing."""
-        return self._put(key, value, ttl)
+        return self._put(key, value, ttl, ephemeral)
 
     @method
-    def put_if_absent(self, key: K, value: V, ttl: float | None = None) -> V | None:
+    def put_if_absent(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
         """If ``key`` is missing, set its value and return None. Otherwise return the existing value."""
-        return for_reader(self, self._items[key]) if self._has(key) else self._put(key, value, ttl)
+        return for_reader(self, self._items[key]) if self._has(key) else self._put(key, value, ttl, ephemeral)
 
     @method
-    def setdefault(self, key: K, default: Any = None, ttl: float | None = None) -> V:
+    def setdefault(self, key: K, default: Any = None, ttl: float | None = None, *, ephemeral: bool = False) -> V:
         """Return the value of ``key``, after setting it to ``default`` if the key is missing."""
         if not self._has(key):
-            self._put(key, default, ttl)
+            self._put(key, default, ttl, ephemeral)
         return for_reader(self, self._items[key])
 
     @method
-    def replace(self, key: K, value: V, ttl: float | None = None) -> V | None:
+    def replace(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
         """If ``key`` exists, set its value and return the old value. Otherwise return None."""
-        return self._put(key, value, ttl) if self._has(key) else None
+        return self._put(key, value, ttl, ephemeral) if self._has(key) else None
 
     @method
-    def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None) -> bool:
+    def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Set the value of ``key`` to ``new`` if it equals ``old``, by ``==``, and return whether it did."""
         if not self._has(key) or opened(self._items[key]) != old:
             return False
-        self._put(key, new, ttl)
+        self._put(key, new, ttl, ephemeral)
         return True
 
     @method
@@ -325,25 +367,26 @@ class Map(Watchable[K, V], KeepsTimes):
         """Set the value of ``key`` to ``function(value)``, and return it. A missing key has the value ``default``.
 
         The function runs on every replica, and must be deterministic like a method. It gets a copy of the value, so
-        nothing changes if it raises. Unlike other writes, this one leaves the item's time to live as it is.
+        nothing changes if it raises. Unlike other writes, this one leaves the item's time to live as it is, and an
+        ephemeral item still ends with its earlier writer.
         """
         if not callable(function):
             raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
         old = _copy(opened(self._items[key] if self._has(key) else default))
         new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
         until = self._expiry.get(key) if self._has(key) else None
-        self._write(key, new, None)
+        self._write(key, new, None, self._ephemeral.writers.get(key) if self._ephemeral and self._has(key) else None)
         if until is not None:
             self._expiry[key] = until
         return cast("V", new)
 
     @method
-    def set_ttl(self, key: K, ttl: float | None) -> bool:
-        """Set an item's time to live, counted from now. Return False if ``key`` is missing."""
+    def set_ttl(self, key: K, ttl: float | None, *, ephemeral: bool = False) -> bool:
+        """Set an item's time to live, counted from now, and ``ephemeral``. Return False if ``key`` is missing."""
         ttl = _checked_ttl(ttl)
         if not self._has(key):
             return False
-        self._write(key, self._items[key], ttl)
+        self._write(key, self._items[key], ttl, self._writer(ephemeral))
         return True
 
     @method
@@ -379,6 +422,9 @@ class Map(Watchable[K, V], KeepsTimes):
         if self._history is not None:
             for key in self._items:
                 self._history.add(key, None, deleted=True)
+        if self._ephemeral is not None:
+            for key in list(self._ephemeral.writers):
+                self._ephemeral.assign(key, None)
         self._items.clear()
         self._expiry.clear()
 
@@ -422,15 +468,34 @@ class Map(Watchable[K, V], KeepsTimes):
         time = self._time()
         return [(key, value) for key, value in self._items.items() if self._expiry.get(key, time + 1) > time]
 
-    def _put(self, key: K, value: V, ttl: float | None) -> V | None:
+    def _put(self, key: K, value: V, ttl: float | None, ephemeral: bool) -> V | None:
         before = for_reader(self, self._items[key]) if self._has(key) else None
-        self._write(key, value, _checked_ttl(ttl))
+        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral))
         return before
 
-    def _write(self, key: K, value: V, ttl: float | None) -> None:
+    def _writer(self, ephemeral: bool, container: object = None) -> Scope | None:
+        """Return the scope with which the items of the present write end, or None if they are not ephemeral."""
+        if not ephemeral:
+            return None
+        refuse_in_log_of_0_3("ephemeral")
+        call = current()
+        call.effects.changing()
+        if not call.session:
+            raise RuntimeError("an ephemeral item ends with its writer, and a timer or a migration has none: use ttl=")
+        if call.effects.is_idempotent:
+            raise IdempotencyError(
+                "An ephemeral item cannot be written with an idempotency key: it ends with its writer, and a later "
+                "caller with the same key would not write it again. Call without a key."
+            )
+        self._ephemeral = self._ephemeral or _EphemeralKeys(self, self if container is None else container)
+        return call.owner.scope
+
+    def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
         if not self._has(key):
             self._drop(key)  # An expired item loses its place in the insertion order.
         self._items[key] = value
+        if self._ephemeral is not None:
+            self._ephemeral.assign(key, writer)
         if self._history is not None:
             self._history.add(key, value)
         self._expiry.pop(key, None)
@@ -447,6 +512,8 @@ class Map(Watchable[K, V], KeepsTimes):
         if key in self._items:
             del self._items[key]
             self._expiry.pop(key, None)
+            if self._ephemeral is not None:
+                self._ephemeral.assign(key, None)
             if self._history is not None:
                 self._history.add(key, None, deleted=True)
 
@@ -494,25 +561,26 @@ Dict = Map
 
 @stored("Set")
 class Set(ShippedContainer, Generic[K]):
-    """A set whose elements may expire, like the items of a ``Map``. Elements must be hashable."""
+    """A set whose elements may expire or be ephemeral, like the items of a ``Map``. Elements must be hashable."""
 
-    def __init__(self, members: Iterable[K] = (), ttl: float | None = None) -> None:
-        self._members = Map(((member, None) for member in members), ttl)
+    def __init__(self, members: Iterable[K] = (), ttl: float | None = None, *, ephemeral: bool = False) -> None:
+        self._members = Map(((member, None) for member in members), ttl, ephemeral=ephemeral)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} in {self._members!r}>"
 
     @method
-    def add(self, member: K, ttl: float | None = None) -> bool:
-        """Add an element that expires after ``ttl`` seconds, and return whether it is new."""
+    def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
+        """Add an element, with ``ttl`` and ``ephemeral`` as in a ``Map``, and return whether it is new."""
         is_new = not self._members.contains(member)
-        self._members.set(member, None, ttl)
+        self._members._write(member, None, _checked_ttl(ttl), self._members._writer(ephemeral, self))
         return is_new
 
     @method
-    def update(self, members: Iterable[K], ttl: float | None = None) -> None:
+    def update(self, members: Iterable[K], ttl: float | None = None, *, ephemeral: bool = False) -> None:
         """Add several elements."""
-        self._members.update(((member, None) for member in members), ttl)
+        self._members._writer(ephemeral, self)  # Tell the map whose part it is.
+        self._members.update(((member, None) for member in members), ttl, ephemeral=ephemeral)
 
     @method
     def remove(self, member: K) -> None:

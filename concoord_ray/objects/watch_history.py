@@ -7,28 +7,34 @@ write are never dropped.
 One slot can have thousands of writes, and no reader can ask in between. So besides its last ``max_writes`` writes, the
 history keeps older writes that an *active* reader has not received yet. A reader is active if it waits for changes, or
 has asked for them within ``_ACTIVE_NS``. Above ``_MAX_BYTES``, writes are dropped even if an active reader needs them.
+
+Each key or prefix that is watched has a history of its own, a **selection**, which other keys do not push out. It has
+the same changes as the object's history, with the object's versions, but counts its own *places*. In the object's
+history a place is a version.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
+from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
-from typing import Any, Generic, NamedTuple, TypeVar
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 from typing_extensions import override
 
 from concoord_ray.errors import HistoryLost
-from concoord_ray.objects.arguments import wait_timeout_s, whole_number
+from concoord_ray.objects.arguments import refuse_in_log_of_0_3, wait_timeout_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer
 from concoord_ray.protocol.changes import Change, Watch
-from concoord_ray.protocol.commands import WatchLoop
+from concoord_ray.protocol.commands import RULES_0_3, WatchLoop
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Primitive, Waiter, current
+from concoord_ray.runtime.context import Alarm, Primitive, Waiter, current
 from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
 from concoord_ray.runtime.typed import method
-from concoord_ray.runtime.waiting import WaitQueue
+from concoord_ray.runtime.waiting import Shared, WaitQueue
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -40,6 +46,14 @@ _MAX_BYTES = 32 << 20
 _CHANGE_BYTES = 200
 #: A reader is active for this long after its last call was answered.
 _ACTIVE_NS = 30 * 10**9
+#: Beyond this many selections, those without an active reader are dropped. Together they get ``_MAX_BYTES`` again.
+_SELECTIONS = 1000
+#: One write wakes at most this many calls at once. The same number follows after each interval.
+_WAKEUPS, _WAKEUP_INTERVAL_S = 500, 0.01
+
+#: What a selection follows: (None, a key), or (the length of a prefix, the prefix).
+_Selector = tuple[int | None, Any]
+_HAS_PREFIXES = (str, bytes, tuple)
 
 
 @stored("WriteRecord")
@@ -61,12 +75,61 @@ class _ReaderPlace(NamedTuple):
     until_ns: int
 
 
+@stored("Wakeups")
+class _Wakeups(Primitive):
+    """Wakes the watchers of one object in turns. All of them ask again at once, and would hold up other calls."""
+
+    def __init__(self, object_id: int) -> None:
+        self.object_id = object_id
+        #: The queues whose calls are to get a change, each with its history and its place there. While there are any,
+        #: an alarm is set.
+        self.due: OrderedDict[WaitQueue, tuple[History, int, Change[Any, Any]]] = OrderedDict()
+        #: The latest write, and how many more calls may be woken now.
+        self._call, self._room = (0, 0, 0), _WAKEUPS
+
+    def add(self, queue: WaitQueue, history: History, change: Change[Any, Any], call: tuple[int, int, int]) -> None:
+        """Answer the calls in a queue with the latest change of ``history``, now or in their turn."""
+        if call != self._call:
+            self._call, self._room = call, _WAKEUPS
+        self.due[queue] = history, history.version - 1, change
+        if len(self.due) == 1:
+            self._wake()
+        if self.due:
+            history.keep_for(f"those who wait for {change.version}", history.version - 1)
+
+    @override
+    def _rings(self, alarm: Alarm) -> None:
+        self._room = _WAKEUPS
+        self._wake()
+
+    def _wake(self) -> None:
+        effects = current().effects
+        while self.due:
+            queue, (history, place, change) = next(iter(self.due.items()))
+            result = Shared([change])
+            while (waiter := queue.turn()) is not None:
+                if self._room <= 0 and effects.rules_version > RULES_0_3:
+                    effects.alarm(self, _WAKEUP_INTERVAL_S)
+                    return
+                self._room -= 1
+                queue.remove(waiter)
+                history.keep_for(waiter.note, place)
+                queue.wake(waiter, result)
+            del self.due[queue]
+
+
 @stored("History", version=2)
 class History(Primitive):
     """The changes of the last ``max_writes`` writes of one object, and those that active readers need."""
 
     #: The version before the first change.
     _origin = 0
+    #: The selections, the lengths of their prefixes, and the wake-ups that they share with the object's history.
+    _selections: OrderedDict[_Selector, History] | None = None
+    _lengths: tuple[int, ...] = ()
+    _wakeups: _Wakeups | None = None
+    #: A selection has all its changes after this version.
+    _complete_after = 0
 
     def __init__(self) -> None:
         effects = current().effects
@@ -86,6 +149,14 @@ class History(Primitive):
 
     def add(self, key: Any, value: Any, *, deleted: bool = False) -> None:
         """Record a change, and answer the waiting calls with it."""
+        change = Change(self.version + 1, key, value, deleted)
+        self._append(change, self, _MAX_BYTES)
+        if self._selections:
+            for selection in filter(None, map(self._selections.get, self._selectors_of(key))):
+                selection.max_writes = self.max_writes
+                selection._append(change, self, _MAX_BYTES // len(self._selections))
+
+    def _append(self, change: Change[Any, Any], whole: History, max_bytes: int) -> None:
         context = current()
         call = context.session, context.seq, context.effects.time_ns
         if not self._writes or self._writes[-1].call != call:
@@ -93,25 +164,26 @@ class History(Primitive):
             self._size_bytes += context.argument_bytes
         self._writes[-1].changes += 1
         self.version += 1
-        change = self._changes[self.version] = Change(self.version, key, value, deleted)
-        while (waiter := self._queue.pop()) is not None:
-            self.keep_for(waiter.note, self.version - 1)
-            self._queue.wake(waiter, [change])
-        self.trim()
+        self._changes[self.version] = change
+        if self._queue:
+            queue, self._queue = self._queue, WaitQueue()
+            wakeups = self._wakeups = whole._wakeups = whole._wakeups or _Wakeups(self.object_id)
+            wakeups.add(queue, self, change, call)
+        self.trim(max_bytes)
 
-    def trim(self) -> None:
-        """Drop the oldest writes until the history is within ``max_writes`` and ``_MAX_BYTES``.
+    def trim(self, max_bytes: int) -> None:
+        """Drop the oldest writes until the history is within ``max_writes`` and ``max_bytes``.
 
-        The latest write is always kept. A write that an active reader needs is dropped only to meet ``_MAX_BYTES``.
+        The latest write is always kept. A write that an active reader needs is dropped only to meet ``max_bytes``.
         """
         while len(self._writes) > 1 and (
-            self._size_bytes + _CHANGE_BYTES * len(self._changes) > _MAX_BYTES
+            self._size_bytes + _CHANGE_BYTES * len(self._changes) > max_bytes
             or (len(self._writes) > self.max_writes and not self._is_oldest_needed())
         ):
             oldest = self._writes.popleft()
             self._size_bytes -= oldest.size_bytes
             for _ in range(oldest.changes):
-                del self._changes[self.version - len(self._changes) + 1]
+                self._complete_after = self._changes.pop(self.version - len(self._changes) + 1).version
 
     def keep_for(self, reader: str | None, version: int) -> None:
         """Make ``reader`` active, so that the changes after ``version`` stay. None stands for the caller."""
@@ -139,12 +211,51 @@ class History(Primitive):
 
     def protect_latest(self) -> None:
         """Replace the value in the latest change by a copy, because the object is about to modify it in place."""
-        latest = self._changes[self.version]
-        self._changes[self.version] = replace(latest, value=current().effects.copy(self.object_id, latest.value))
+        latest = self._changes[self.version]  # It stays the same record, since ``_Wakeups`` may have it too.
+        object.__setattr__(latest, "value", current().effects.copy(self.object_id, latest.value))
 
-    def after(self, version: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Change[Any, Any]]:
+    def select(self, selector: _Selector | None) -> History:
+        """Return the history of a key or prefix, which begins now if there is none. For None, return this history."""
+        if selector is None:
+            return self
+        current().effects.changing()
+        selections = self._selections = self._selections or OrderedDict()
+        if selector not in selections:
+            for oldest in list(islice(selections, 2 if len(selections) >= _SELECTIONS else 0)):
+                selections[oldest]._forget_idle_readers()
+                selections.move_to_end(oldest)
+                if not (selections[oldest]._readers or selections[oldest]._queue):
+                    del selections[oldest]
+            new = selections[selector] = History()
+            new.object_id, new._complete_after = self.object_id, self.version
+            if selector[0] is not None and selector[0] not in self._lengths:
+                self._lengths += (selector[0],)
+        return selections[selector]
+
+    def _selectors_of(self, key: Any) -> list[_Selector]:
+        return [(None, key), *((length, key[:length]) for length in self._lengths if isinstance(key, _HAS_PREFIXES))]
+
+    def after(
+        self, version: int, timeout_s: float | None, limit: int, reader: str | None, selector: _Selector | None
+    ) -> list[Change[Any, Any]]:
         """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
-        earliest, version = self.version - len(self._changes), version or self._origin
+        version, part = version or self._origin, self.select(selector)
+        if part is self:
+            return self._after_place(self._checked(version), timeout_s, limit, reader)
+        if not part._complete_after <= version <= self.version:  # The object's history may reach further back.
+            later = map(self._changes.__getitem__, range(self._checked(version) + 1, self.version + 1))
+            found = list(islice((each for each in later if selector in self._selectors_of(each.key)), limit))
+            if len(found) < limit:  # There are no more.
+                part._complete_after = min(part._complete_after, found[-1].version if found else version)
+            if found:
+                self.keep_for(reader, version)
+                return found
+        places = range(part.version - len(part._changes), part.version)
+        place = places.start + bisect_right(places, version, key=lambda each: part._changes[each + 1].version)
+        return part._after_place(place, timeout_s, limit, reader)
+
+    def _checked(self, version: int) -> int:
+        earliest = self.version - len(self._changes)
         if not earliest <= version <= self.version:
             why = "This reader has fallen behind; keep_history() keeps more"
             if version > self.version:
@@ -154,11 +265,14 @@ class History(Primitive):
                 f"{earliest} to {self.version}. {why}. Call watch() without a version, then read the object's contents "
                 f"again."
             )
-        self.keep_for(reader, version)
-        if version == self.version and timeout_s != 0:
+        return version
+
+    def _after_place(self, place: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Any]:
+        self.keep_for(reader, place)
+        if place == self.version and timeout_s != 0:
             parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s, note=_name_of(reader))
             return parked
-        return [self._changes[each] for each in range(version + 1, self.version + 1)[:limit]]
+        return [self._changes[each] for each in range(place + 1, self.version + 1)[:limit]]
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
@@ -166,8 +280,9 @@ class History(Primitive):
 
     @override
     def _timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
-        self.keep_for(waiter.note, self.version)
-        return []
+        due = self._wakeups and self._wakeups.due.get(cast("WaitQueue", waiter.queue))  # It waits for its turn.
+        self.keep_for(waiter.note, due[1] if due else self.version)
+        return [due[2]] if due else []
 
 
 def _name_of(reader: str | None) -> str:
@@ -182,45 +297,61 @@ class Watchable(ShippedContainer, Generic[K, V]):
     """
 
     _history: History | None = None
+    _HAS_KEYS = False
 
     @method
     @in_caller(WatchLoop())
-    def watch(self, after: int | None = None, *, timeout: float | None = None) -> Watch[K, V]:
+    def watch(
+        self, after: int | None = None, *, timeout: float | None = None, key: K | None = None, prefix: Any = None
+    ) -> Watch[K, V]:
         """Return an iterator over the object's changes, starting now or after the version ``after``.
 
         The iterator works with ``for`` and ``async for``. It yields each ``Change`` once and in order, even if the
         leader changes. It raises HistoryLost if the next change is no longer kept, and CallTimeout after ``timeout``
         seconds without a change. An error does not advance the iterator, so a retry is safe. An object's history begins
         when it is first watched, with one change for each value that the object has then.
+
+        On a ``Map``, a ``key`` limits the watch to that key, and a ``prefix`` to the keys that begin with this string,
+        bytes or tuple. Changes of other keys then neither wake the watch nor push its changes out of the history.
         """
         raise OnlyByHandle
 
     @method
     @blocking
     def changes(
-        self, after: int, timeout: float | None = None, *, limit: int = 100, reader: str | None = None
+        self,
+        after: int,
+        timeout: float | None = None,
+        *,
+        limit: int = 100,
+        reader: str | None = None,
+        key: K | None = None,
+        prefix: Any = None,
     ) -> list[Change[K, V]]:
         """Wait for changes after the version ``after``, and return up to ``limit`` of them.
 
         Return an empty list if there is no change within ``timeout`` seconds. For the next 30 seconds, the object keeps
         the changes after the version ``after``, so that this reader can ask for them. ``reader`` is any name that is
-        unique to the reader; by default the calling thread is the reader.
+        unique to the reader; by default the calling thread is the reader. ``key`` and ``prefix`` are as in ``watch``.
         """
         after, timeout_s = whole_number(after, "after"), wait_timeout_s(timeout)
         if whole_number(limit, "limit") < 1:
             raise ValueError(f"limit={limit!r}: give one or more")
-        return self._watched().after(after, timeout_s, limit, reader)
+        selector = self._selector(key, prefix)
+        return self._watched().after(after, timeout_s, limit, reader, selector)
 
     @method
-    def version(self, *, reader: str | None = None) -> int:
+    def version(self, *, reader: str | None = None, key: K | None = None, prefix: Any = None) -> int:
         """Return the version of the latest change, for ``watch(after=...)``.
 
         If ``reader`` is given, the object keeps the changes after this version for that reader, as in ``changes``.
+        With a ``key`` or ``prefix``, it keeps those of that key or prefix.
         """
-        history = self._watched()
+        selector = self._selector(key, prefix)
+        history = self._watched().select(selector)
         if reader is not None:
             history.keep_for(reader, history.version)
-        return history.version
+        return self._watched().version
 
     @method
     def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
@@ -232,11 +363,21 @@ class Watchable(ShippedContainer, Generic[K, V]):
         if whole_number(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")
         self._watched().max_writes = writes
-        self._watched().trim()
+        self._watched().trim(_MAX_BYTES)
 
     @abstractmethod
     def _contents(self) -> Iterable[tuple[K, V]]:
         """Return the keys and values with which the history begins."""
+
+    def _selector(self, key: Any, prefix: Any) -> _Selector | None:
+        if key is None and prefix is None:
+            return None
+        refuse_in_log_of_0_3("key" if prefix is None else "prefix")
+        if not self._HAS_KEYS:
+            raise TypeError(f"{type(self).__name__} has no keys: watch it without key= and prefix=")
+        if prefix is not None and (key is not None or not isinstance(prefix, _HAS_PREFIXES)):
+            raise TypeError(f"key={key!r}, prefix={prefix!r}: give either a key, or a str, bytes or tuple as prefix")
+        return (None, key) if prefix is None else (len(prefix), prefix)
 
     def _watched(self) -> History:
         if self._history is None:

@@ -372,6 +372,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     #: Becomes ``ObjectInfo.ensembles``. An existing family of this name must have the same.
     ensembles: tuple[str, ...] = ()
     creator: Creator | None = None
+    #: As in ``Call``.
+    addition: str = ""
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):

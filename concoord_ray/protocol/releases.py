@@ -15,12 +15,13 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import Any, NamedTuple
 
 import msgspec
 
 from concoord_ray.errors import OtherVersion
-from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
 RELEASE = "0.4.0.dev0"
@@ -38,10 +39,19 @@ class Addition(NamedTuple):
     feature: str
 
 
+_WRITES = (
+    "Map.__init__ Map.put Map.put_all Map.put_if_absent Map.replace Map.replace_if_same Map.set Map.set_ttl "
+    "Map.setdefault Map.update Set.__init__ Set.add Set.update"
+)
+_WATCHES = product(("AtomicLong", "AtomicReference", "Map"), ("changes", "version", "watch"), ("key", "prefix"))
+
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
+    **{f"{method}(ephemeral)": Addition("0.4.0", "ephemeral=True") for method in _WRITES.split()},
+    **{f"{cls}.{method}({name})": Addition("0.4.0", f"watch({name}=)") for cls, method, name in _WATCHES},
+    "Create.addition": Addition("0.4.0", ""),
     "Call.addition": Addition("0.4.0", ""),
     "Create.creator": Addition("0.4.0", ""),
     "DescribeObject.object_id": Addition("0.4.0", "Inspecting an object by its id"),
@@ -56,7 +66,7 @@ def is_older(release: str, other: str) -> bool:
     return first < second
 
 
-def addition_in(info: ObjectInfo, method: str, keywords: Mapping[str, Any]) -> str:
+def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:
     """Return the key in ``ADDITIONS`` of a keyword that a call of a shipped class gives; empty if there is none."""
     for name, value in keywords.items():
         if (key := f"{info.class_name}.{method}({name})") in ADDITIONS and value is not None and value is not False:

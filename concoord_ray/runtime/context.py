@@ -466,6 +466,8 @@ class Effects(Protocol):
 
     #: Whether every replica runs the present code.
     is_in_log: bool = True
+    #: Whether the present call has an idempotency key.
+    is_idempotent: bool = False
     #: Seeds the generators of libraries, for the user code that a call is about to run.
     on_user_code: Callable[[CallContext], None]
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -39,6 +40,14 @@ class Raised(NamedTuple):
     """A result for a parked call: instead of returning a value, the call raises ``error`` in its caller."""
 
     error: BaseException
+
+
+@dataclass(slots=True)
+class Shared:
+    """A result for many parked calls that are woken one after the other. It is encoded only for the first."""
+
+    result: Any
+    answer: Any = None
 
 
 @stored("WaitQueue")

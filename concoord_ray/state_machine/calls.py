@@ -58,7 +58,7 @@ from concoord_ray.runtime.guards import has_run
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.timer import Timer
-from concoord_ray.runtime.waiting import PARKED, Raised
+from concoord_ray.runtime.waiting import PARKED, Raised, Shared
 from concoord_ray.state_machine.reply_digests import CALLING_BACK, SlotReplies
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.state_digests import note_run
@@ -742,7 +742,12 @@ class Calls(TableEffects):
     def answer(self, waiter: Waiter, result: Any) -> None:
         session = self.state.sessions[waiter.session]
         key = self.unpark(session, waiter.seq)
-        answer = raised(result.error) if type(result) is Raised else self.state.objects.result(waiter.object_id, result)
+        objects = self.state.objects
+        if type(result) is Shared:
+            result.answer = result.answer or objects.result(waiter.object_id, result.result)
+            answer, result = result.answer, result.result
+        else:
+            answer = raised(result.error) if type(result) is Raised else objects.result(waiter.object_id, result)
         self.note_reply(waiter.object_id, waiter.method, answer, result)
         if key is None:
             self.keep(session, waiter.seq, answer)

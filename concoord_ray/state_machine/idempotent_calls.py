@@ -160,7 +160,9 @@ class IdempotentCalls:
         calls = self._calls
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
         held_before = set(session.holdings.get(context.owner.scope, ()))
+        calls.is_idempotent = True
         result = calls.state.objects.call(context, command)
+        calls.is_idempotent = False
         if may_wait and result is PARKED and seq in session.parked:
             return None
         if seq in session.parked and type(result) is not Answer:

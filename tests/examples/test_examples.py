@@ -19,6 +19,7 @@ EXPECTED = {
     "feature_flags": "price: 70.*price: 100",
     "fenced_singleton": "leader writes: True.*successor writes: True.*deposed leader writes: False",
     "serve_rate_limit": "100 requests .* within both limits: True.*quicker than without refunds: True",
+    "service_discovery": "routes: 10.0.0.1:80 10.0.0.2:80 10.0.0.3:80.*after the kill: 10.0.0.1:80 10.0.0.3:80",
     "transfer": "alice: 800, bob: 1200",
     "tune_best_result": r"best: \(0.1, \{'x': 3\}\)",
     "work_queue": "has crashed.*20 of 20 jobs are done",

@@ -191,3 +191,106 @@ def test_a_write_counts_as_its_arguments_and_its_changes(monkeypatch: pytest.Mon
     for value in (1, 2):
         story.call("writer", "set", "key", value)
     assert (story.does("reader", "changes", 0) == {"reader": HistoryLost}) is bool(lacking_bytes)
+
+
+def test_a_watch_of_a_key_or_prefix_wakes_only_for_those() -> None:
+    story = RestoredStory(Map)
+    for reader, key, prefix in (("key", "ab", None), ("text", None, "a"), ("tuple", None, ("a",)), ("zero", 0, None)):
+        story.waits(reader, "changes", 0, key=key, prefix=prefix)
+    assert [story.wakes("writer", "set", key, 1) for key in ("b", "", b"ab", ("b", "a"), 5)] == [{}] * 5
+    assert story.wakes("writer", "set", "ab", 1) == {reader: [Change(6, "ab", 1)] for reader in ("key", "text")}
+    assert story.wakes("writer", "set", ("a", 1), 1) == {"tuple": [Change(7, ("a", 1), 1)]}
+    assert story.wakes("writer", "set", 0, 1) == {"zero": [Change(8, 0, 1)]}
+
+
+@settings(max_examples=25)
+@given(st.lists(WRITES, max_size=8), st.lists(WRITES, max_size=8), st.integers(1, 3))
+def test_a_watch_of_a_key_has_its_changes_from_any_version(early: list[Any], late: list[Any], limit: int) -> None:
+    story = Story(Map)
+    for write in [("version",), *early]:
+        story.call("writer", *write)
+    story.call("reader", "version", key="a")
+    for write in late:
+        story.call("writer", *write)
+    everything = story.call("reader", "changes", 0, 0)
+    for version in [*range(len(everything), -1, -1), *range(len(everything))]:
+        wanted = [each for each in everything[version:] if each.key == "a"]
+        assert story.call("reader", "changes", version, 0, limit=limit, key="a") == wanted[:limit]
+
+
+@pytest.mark.parametrize("only", [{"key": "mine"}, {"prefix": "m"}])
+@pytest.mark.parametrize("resumes", [False, True])
+def test_other_keys_push_nothing_out_of_a_watch_however_long_it_pauses(only: dict[str, str], resumes: bool) -> None:
+    story = RestoredStory(Map, {"k": 0})
+    story.call("writer", "keep_history", 2)
+    if resumes:
+        assert story.call("reader", "changes", 0, 0, **only) == []
+    start = 0 if resumes else story.call("reader", "version", **only)
+    story.passes(3600)
+    for write in (("mine", 1), ("mine", 2)):
+        burst(story, 10)
+        story.call("writer", "set", *write)
+    burst(story, 10)
+    assert [each.value for each in story.call("reader", "changes", start, **only)] == [1, 2]
+    story.passes(3600)
+    story.call("writer", "set", "mine", 3)
+    assert isinstance(story.fails("reader", "changes", start, **only), HistoryLost)
+    assert isinstance(story.fails("reader", "changes", 1000, **only), HistoryLost)
+
+
+def test_the_histories_of_keys_are_bounded_in_number_and_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_history, "_SELECTIONS", 4)
+    monkeypatch.setattr(watch_history, "_MAX_BYTES", 4000)
+    story = Story(Map)
+    story.waits("patient", "changes", 0, key="k")
+    for key in range(20):
+        story.call("brief", "changes", 0, 0, key=key)
+        story.passes(31)
+    selections = story.log.machines[0].objects.instances()[0][1]._history._selections
+    assert len(selections) <= 4
+    assert story.wakes("writer", "set", "k", 1) == {"patient": [Change(1, "k", 1)]}
+    burst(story, 100)
+    assert len(selections[None, "k"]._changes) < kept(story) / 2
+
+
+@pytest.mark.parametrize(
+    ("cls", "only"),
+    [(Map, {"key": "a", "prefix": "a"}), (Map, {"prefix": 5}), (Map, {"key": []}), (AtomicLong, {"key": 1})],
+)
+def test_a_watch_that_could_match_nothing_is_refused(cls: type, only: dict[str, Any]) -> None:
+    assert Story(cls).does("a", "version", **only) == {"a": TypeError}
+
+
+def test_a_handle_watches_a_key_or_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch) as here:
+        servers = here.make(Map)
+        of_key, of_prefix = servers.watch(key="db", timeout=20), asyncio.run(servers.watch.aio(prefix="web/"))
+        servers.update({"web/1": 1, "db": 2, "other": 3, "web/2": 4})
+        assert [next(of_key).value, next(of_prefix).value, next(of_prefix).value] == [2, 1, 4]
+
+
+@pytest.mark.parametrize("of_keys", [False, True])
+def test_many_watchers_are_woken_in_turns_and_miss_nothing(monkeypatch: pytest.MonkeyPatch, of_keys: bool) -> None:
+    monkeypatch.setattr(watch_history, "_WAKEUPS", 2)
+    story = RestoredStory(Map)
+    story.call("writer", "keep_history", 1)
+    for key in "abcdef":
+        story.waits(key, "changes", 0, 0.005 if key == "f" else None, key=key if of_keys else None)
+    first = {key: [Change(n, key, 0) if of_keys else Change(1, "a", 0)] for n, key in enumerate("abcdef", 1)}
+    turns = [story.wakes("writer", "update", dict.fromkeys("abcdef", 0))]
+    for value in (1, 2):
+        assert story.wakes("writer", "set", "e", value) == {}
+    turns += [story.passes(0.01), story.passes(0.01)]
+    assert turns == [{key: first[key] for key in turn} for turn in ("ab", "fcd", "e")]
+    later = story.call("e", "changes", first["e"][0].version, key="e" if of_keys else None)
+    assert [each.value for each in later[-2:]] == [1, 2]
+
+
+def test_a_watcher_that_waits_for_its_turn_sees_no_later_change_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_history, "_WAKEUPS", 1)
+    story = RestoredStory(AtomicReference)
+    for reader in "ab":
+        story.waits(reader, "changes", 1)
+    story.wakes("writer", "set", [1])
+    story.call("writer", "apply", lambda items: items.append(2))
+    assert story.passes(1) == {"b": [Change(2, None, [1])]}

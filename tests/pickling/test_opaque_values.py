@@ -192,8 +192,8 @@ class Reader:
 
 
 class Unwrapping(Map[str, Any]):
-    def _write(self, key: str, value: Any, ttl: float | None) -> None:
-        super()._write(key, Job(value.payload + 1), ttl)
+    def _write(self, key: str, value: Any, ttl: float | None, writer: Any) -> None:
+        super()._write(key, Job(value.payload + 1), ttl, writer)
 
     def get(self, key: str) -> Any:  # type: ignore[override]
         return self[key].payload

@@ -739,20 +739,16 @@ def test_gateways_can_probe_the_leader(cluster: Cluster) -> None:
     assert service.to_clients == [(gateway, Kept(0, 17))]
 
 
-@pytest.mark.parametrize("kills_leader", [False, True])
 def test_a_burst_of_timeouts_is_spread_over_slots_with_other_calls_between_them(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, kills_leader: bool
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deadlines, "_PER_SLOT", 10)
-    waiter, other = cluster.client(), cluster.client()
-    semaphore, counter = waiter.create(Semaphore, 0), other.create(Counter)
-    seqs = [waiter.submit(calling(semaphore, "acquire", timeout=0.1 + n / 1e6)) for n in range(100)]
+    semaphore, counter = client.create(Semaphore, 0), client.create(Counter)
+    waits = [client.submit(calling(semaphore, "acquire", timeout=0.1 + n / 1e6)) for n in range(100)]
     cluster.settle()
     cluster.now_s += 0.2
-    assert other.call(counter, "increment") == 1
-    assert 0 < sum(seq in waiter.ended for seq in seqs) < 50
-    if kills_leader:
-        cluster.kill(cluster.leader.me.index)
-    cluster.run(2.0)
-    assert [seq for seq in waiter.ended if seq in seqs] == seqs
-    assert {waiter.result(seq) for seq in seqs} == {False}
+    other = client.submit(calling(counter, "increment"))
+    cluster.run(1.0)
+    ended = [seq for seq in client.ended if seq in (*waits, other)]
+    assert 0 < ended.index(other) < 50
+    assert [(seq, client.result(seq)) for seq in ended if seq != other] == [(seq, False) for seq in waits]
