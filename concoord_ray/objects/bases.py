@@ -19,7 +19,7 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext, Primitive
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import COMMAND, readonly
-from concoord_ray.runtime.typed import Creator, Options, Typed, TypedMethod, method
+from concoord_ray.runtime.typed import Options, Typed, TypedCreator, TypedMethod, method
 from concoord_ray.runtime.waiting import WaitQueue
 
 T = TypeVar("T")
@@ -63,7 +63,7 @@ class ShippedContainer(Shipped):
             ...
 
         @classmethod
-        def options(cls, /, **options: Unpack[Options]) -> Creator[..., Self]:  # type: ignore[override]
+        def options(cls, /, **options: Unpack[Options]) -> TypedCreator[..., Self]:  # type: ignore[override]
             """Return the class with other ``Options``, such as a name."""
             ...
 

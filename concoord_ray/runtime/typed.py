@@ -90,7 +90,7 @@ class Family(Protocol[T_co]):
         ...
 
 
-class Creator(Protocol[P, T_co]):
+class TypedCreator(Protocol[P, T_co]):
     """The static type of the result of ``cls.options(...)``. At run time that result is a ``ReplicatedClass``."""
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> T_co:
@@ -105,7 +105,7 @@ class Creator(Protocol[P, T_co]):
         """Return a family with one object for each key."""
         ...
 
-    def options(self, **options: Unpack[Options]) -> Creator[P, T_co]:
+    def options(self, **options: Unpack[Options]) -> TypedCreator[P, T_co]:
         """Return the same class with other options."""
         ...
 
@@ -134,7 +134,7 @@ class Typed:
             ...
 
         @classmethod
-        def options(cls: Callable[P, T], /, **options: Unpack[Options]) -> Creator[P, T]:
+        def options(cls: Callable[P, T], /, **options: Unpack[Options]) -> TypedCreator[P, T]:
             """Return the class with other ``Options``, such as a name."""
             ...
 

@@ -8,7 +8,7 @@ from typing import Any
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.runtime.methods import method_flags
-from concoord_ray.runtime.typed import Creator, TypedMethod
+from concoord_ray.runtime.typed import TypedCreator, TypedMethod
 from tests.state_machine.log import calling
 from tests.support.members import members
 
@@ -27,7 +27,7 @@ def test_the_types_of_shipped_objects_describe_the_real_classes() -> None:
 
     def as_protocols(
         method: concoord.Method[[int], str], cls: concoord.ReplicatedClass[[int], str]
-    ) -> tuple[TypedMethod[[int], str], Creator[[int], str]]:
+    ) -> tuple[TypedMethod[[int], str], TypedCreator[[int], str]]:
         return method, cls
 
     assert isinstance(concoord.Lock.options(name="a"), concoord.ReplicatedClass)
