@@ -46,6 +46,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     failure_domain: str = ""
     #: Ray's runtime environment for the members. Without one they have the cluster's environment, not a job's.
     runtime_env: dict[str, Any] = {}
+    #: The lowest and the highest TCP port at which members and gateways may listen. If it is empty, they choose among
+    #: the ports that Ray has for the workers of their node.
+    ports: tuple[int, ...] = ()
 
     # Disks.
     #: The directory for the data of acceptors and replicas, on the disk of each node. If it is empty, members keep

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
-from concoord_ray.api.health import EnsembleStatus, gather_status, notes_on_ray
+from concoord_ray.api.health import EnsembleStatus, find_closed_ports, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
 from concoord_ray.archive.ownership import DesiredState
 from concoord_ray.caller.ensemble_connection import ask, ask_any, check_has_members, connection_to, detach, stand_in
@@ -180,6 +180,7 @@ def init(
     label_selector: Mapping[str, str] | None = None,
     failure_domain: str | None = None,
     runtime_env: Mapping[str, Any] | None = None,
+    ports: tuple[int, int] | None = None,
     session_ttl_s: float | None = None,
     timeout_s: float = 120.0,
     **settings: Any,
@@ -221,6 +222,11 @@ def init(
     autoscaler, members stay on the head node so that they keep no worker alive. They spread to worker nodes only with
     ``STRICT_SPREAD``, a ``label_selector`` or a ``failure_domain``, or if Ray's GCS is fault-tolerant.
 
+    Each member, and each node's gateway, listens at one TCP port. By default that is a free one of Ray's worker ports,
+    so the ensemble works wherever Ray's workers reach each other. ``ports=(low, high)`` gives another range, with both
+    ends included. If a member's port cannot be reached, ``init`` raises ConfigurationError within seconds, or warns if
+    the ensemble works without that connection.
+
     ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the log messages
     of all members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
 
@@ -230,7 +236,7 @@ def init(
     """
     settings.update(replicas=replicas, acceptors=acceptors, registries=registries, session_ttl_s=session_ttl_s)
     settings.update(placement=placement, label_selector=label_selector, failure_domain=failure_domain)
-    settings.update(storage=storage, archive=archive, runtime_env=runtime_env)
+    settings.update(storage=storage, archive=archive, runtime_env=runtime_env, ports=ports)
     if takeover is not None and type(takeover) is not bool:
         raise ConfigurationError(f"takeover={takeover!r}: give True or False.")
     desired = None if takeover is None else DesiredState.STAND_BY if takeover else DesiredState.CALL
@@ -277,7 +283,7 @@ def start_or_attach(
             if gcs.find_current(plan) is None or gcs.find_for_clients(plan) is not None:
                 raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
         else:
-            for note in notes_on_ray():
+            for note in (*notes_on_ray(), *(find_closed_ports(plan) if is_start else ())):
                 _warn_once(note)
             if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
                 retry_missing_code(connection_to(name).client)
@@ -352,6 +358,8 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             members = [] if gcs.is_guest(plan) else actors.members_of(plan)
             faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
             check_disks(plan, members, faults)
+            if closed := find_closed_ports(plan):
+                raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None
             if left_s <= _LEADERLESS_S or client.is_gone:
                 raise
             if str(error) != logged:

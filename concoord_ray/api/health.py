@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.caller.ensemble_connection import connection_to
+from concoord_ray.caller.ensemble_connection import connection_to, connections
 from concoord_ray.cluster import actors, archive_requests, gcs, placement
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Observed
+from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Quarantine
@@ -28,6 +29,8 @@ _STARVED_TIMEOUT_S = 10.0
 _NOTED_SHARE = 0.1
 #: How long the status of a guest waits for the other cluster's directory.
 _DIRECTORY_TIMEOUT_S = 3.0
+#: The port of a running member counts as closed when it has not answered for this long.
+_CLOSED_AFTER_S = 4.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +82,8 @@ class EnsembleStatus:
     tolerates_node_failures: int = 0
     #: How many failure domains, such as zones, may fail at the same time. None if ``failure_domain`` is not set.
     tolerates_domain_failures: int | None = None
-    #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows.
+    #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows;
+    #: and the ports of running members that cannot be reached.
     warnings: tuple[str, ...] = ()
     #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
     stays_on_head: bool = False
@@ -131,12 +135,56 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
     reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
     own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
+    own = dataclasses.replace(own, warnings=(*_closed_ports(_unreached(plan, reports.values())), *own.warnings))
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         own = _status_of_guest(run, own)
     elif run is not None and run.obstacle and run.waits_for != Reason.WRITER:  # That has its own note.
         own = dataclasses.replace(own, notes=(*own.notes, run.obstacle))
     return dataclasses.replace(own, notes=(*own.notes, *starved, *notes_on_ray()))
+
+
+def find_closed_ports(plan: Plan) -> list[str]:
+    """Return warnings about running members that other members, or this process, cannot connect to.
+
+    Attempts to connect that are under way are waited for, which takes some seconds only if a port is closed.
+    """
+    until_s = time.monotonic() + 2 * HANDSHAKE_TIMEOUT_S
+    while True:
+        members = [] if gcs.is_guest(plan) else actors.members_of(plan)
+        unreached = list(_unreached(plan, actors.describe(plan, members).reports.values()))
+        if (closed := _closed_ports(unreached)) or not unreached or time.monotonic() > until_s:
+            return closed
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def _unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[tuple[str, MemberReport, float]]:
+    """Yield who waits for a running member's port to answer, that member's report, and for how many seconds."""
+    running = {(each.member, each.address): each for each in reports}
+    dialers = [(f"node {each.node_id:.8} ({each.address.host})", each.unreached) for each in reports]
+    for connection in connections():
+        if connection.plan.ensemble == plan.ensemble and connection.is_usable():
+            own = connection.client.tracker.messenger.peers.unreached()
+            dialers.append((f"this process on node {connection.node_id:.8}", own))
+    for source, unreached in dialers:
+        for member, address, for_s in unreached:
+            if (member, address) in running:
+                yield source, running[member, address], for_s
+
+
+def _closed_ports(unreached: Iterable[tuple[str, MemberReport, float]]) -> list[str]:
+    """Return a warning for each node that has running members whose ports have long not answered."""
+    nodes: dict[str, tuple[set[str], set[str]]] = {}
+    for source, target, for_s in unreached:
+        if for_s >= _CLOSED_AFTER_S:
+            sources, ports = nodes.setdefault(f"node {target.node_id:.8} ({target.address.host})", (set(), set()))
+            sources.add(source)
+            ports.add(f"port {target.address.port} ({target.member.role} {target.member.index})")
+    return [
+        f"{node} cannot be reached at {', '.join(sorted(ports))} from {', '.join(sorted(sources))}, although Ray "
+        f"reaches it. Open the ports, or shut the ensemble down and start it with ports=(low, high)."
+        for node, (sources, ports) in sorted(nodes.items())
+    ]
 
 
 def notes_on_ray() -> list[str]:
@@ -208,8 +256,8 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
     replicas = of(Role.REPLICA)
     gateways = []
     for node in nodes:
-        report = reports.get((Role.GATEWAY, node))
-        gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node))
+        report, fault = reports.get((Role.GATEWAY, node)), faults.get((Role.GATEWAY, node))
+        gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node, fault))
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports.values())
     has_ended = archive is not None and archive.is_ending

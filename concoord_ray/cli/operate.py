@@ -126,6 +126,7 @@ def _add_init(add: AddCommand) -> None:
     )
     parser.add_argument("--failure-domain", metavar="LABEL", help="spread the members over the values of this label")
     parser.add_argument("--runtime-env", metavar="JSON", help="Ray's runtime environment for the members")
+    parser.add_argument("--ports", metavar="LOW-HIGH", help="where members listen; default: among Ray's worker ports")
     parser.add_argument(
         "--storage",
         metavar="DIRECTORY",
@@ -154,7 +155,7 @@ def _add_init(add: AddCommand) -> None:
 def _init(options: argparse.Namespace) -> int:
     """Start the ensemble, and print its settings."""
     given = {name: value for name, value in vars(options).items() if name in Config.__struct_fields__}
-    for name in ("label_selector", "runtime_env"):
+    for name in ("label_selector", "runtime_env", "ports"):
         if given[name] is not None:
             given[name] = parse(name, given[name], f"--{name.replace('_', '-')}")
     config = config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.

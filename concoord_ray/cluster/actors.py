@@ -34,7 +34,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.peers import Backoff
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, reserve
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, ordinal_of
 from concoord_ray.ray_private.cluster import (
@@ -48,6 +48,7 @@ from concoord_ray.ray_private.cluster import (
     monitor_mode,
     session_directory,
     without_advice_on_groups,
+    worker_ports,
 )
 from concoord_ray.ray_private.worker import StoredValue, store_for_owner
 from concoord_ray.roles.member_directory import (
@@ -354,6 +355,13 @@ def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
     return str(temp_storage.temp_dir_of(session, node_id)), memory
 
 
+def _allowed_ports(config: Config) -> Sequence[int]:
+    """Return the ports at which a member on this node may listen; empty for any."""
+    if config.ports:
+        return range(config.ports[0], config.ports[1] + 1)
+    return worker_ports(ray.get_runtime_context().get_node_id())
+
+
 class RoleActor:
     """The Ray actor around one role.
 
@@ -365,6 +373,10 @@ class RoleActor:
     """
 
     async def __init__(self, boot: bytes, revive: Revive | None = None) -> None:  # type: ignore[misc]  # Ray awaits it.
+        decoded = msgspec.msgpack.decode(boot, type=Boot)
+        host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
+        reservation, ports = reserve(host, _allowed_ports(decoded.config))  # As early as possible.
+
         from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
@@ -373,7 +385,6 @@ class RoleActor:
         raise_priority()
         CONSOLE.take_over()
         gc.freeze()  # Each full collection would spend 15 ms on the modules of Ray, the first while the role starts.
-        decoded = msgspec.msgpack.decode(boot, type=Boot)
         config = decoded.config
         self._log = ProcessLog(
             f"{decoded.role} {decoded.index} of {decoded.name}", level=config.log_level, log_to=config.log_to
@@ -382,11 +393,12 @@ class RoleActor:
         with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
             warnings.simplefilter("ignore", DeprecationWarning)
             process = ProcessInfo(
-                str(ray.util.get_node_ip_address()),  # type: ignore[no-untyped-call]
+                host,
                 context.get_node_id(),
                 os.getpid(),
                 await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
                 *await asyncio.to_thread(_prepare_temp_dir, decoded, context.get_node_id()),
+                ports,
             )
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
         self._discovery = RayDiscovery(decoded)
@@ -399,7 +411,9 @@ class RoleActor:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
         if revive is not None and not process.is_restarted:  # If a trial ends the process, it does so only once.
             threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
-        if not await self._start(decoded, process):
+        with reservation:
+            is_started = await self._start(decoded, process)
+        if not is_started:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
@@ -413,8 +427,8 @@ class RoleActor:
             self._fault = str(error)
             level = logging.INFO if is_known else logging.CRITICAL
             logger.log(level, "%s %d cannot start, and tries again: %s", boot.role, boot.index, error)
-            if not isinstance(error, (StorageError, OSError)):
-                logger.log(level, "the cause is not a disk fault", exc_info=error)
+            if not isinstance(error, (StorageError, OSError, ConfigurationError)):
+                logger.log(level, "the cause is neither the disk nor the port", exc_info=error)
             return False
         self._role = role
         self._has_started.set()

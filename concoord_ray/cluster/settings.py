@@ -32,6 +32,7 @@ _CHANGEABLE: tuple[str, ...] = (
     "label_selector",
     "failure_domain",
     "runtime_env",
+    "ports",
     "registries",
     "log_to",
     "log_level",
@@ -63,11 +64,13 @@ def parse(name: str, text: str, source: str) -> Any:
     kind = type(getattr(_DEFAULTS, name))
     try:
         if name == "label_selector" and not text.startswith("{"):
-            value = dict(term.strip().split("=") for term in re.split(r",(?![^(]*\))", text))
+            value: Any = dict(term.strip().split("=") for term in re.split(r",(?![^(]*\))", text))
+        elif name == "ports":
+            value = tuple(map(int, text.split("-")))
         else:
             value = json.loads(text) if kind is dict else kind(text)
     except ValueError as error:
-        wanted = {int: "a whole number", float: "a number"}.get(kind, "a JSON object")
+        wanted = {int: "a whole number", float: "a number", tuple: "LOW-HIGH"}.get(kind, "a JSON object")
         wanted += ", or terms such as disk=ssd,zone=in(a,b)" if name == "label_selector" else ""
         raise ConfigurationError(f"{source}={text!r}: give {wanted}.") from error
     try:
@@ -94,6 +97,8 @@ def _checked(name: str, value: Any) -> Any:
     kind = type(getattr(_DEFAULTS, name))
     if name == "storage":
         return _directory(value)
+    if name == "ports":
+        return _port_range(value)
     if name == "archive" and value != "":
         return checked_url(value)
     if name == "log_to" and value:
@@ -113,6 +118,15 @@ def _checked(name: str, value: Any) -> Any:
 
 def _is_condition(label: Any, term: Any) -> bool:
     return isinstance(label, str) and isinstance(term, str) and bool(_LABEL.fullmatch(label) and _TERM.fullmatch(term))
+
+
+def _port_range(value: Any) -> tuple[int, ...]:
+    match value:
+        case []:
+            return ()
+        case [int(low), int(high)] if 0 < low <= high < 1 << 16:
+            return low, high
+    raise ConfigurationError(f"ports={value!r}: give the lowest and the highest port, such as (7000, 7099).")
 
 
 def _runtime_env(value: dict[str, Any]) -> Any:

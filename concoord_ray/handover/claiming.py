@@ -36,7 +36,9 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
     """Return whether any of these members of an ensemble still listens."""
     pool = ThreadPool(_PROBES_AT_ONCE, "concoord-probe")
     try:
-        probes = [pool.submit(is_member, Address(host, port), ensemble, _PROBE_TIMEOUT_S) for _, host, port in members]
+        probes = [
+            pool.submit(is_member, Address(host, port), who, ensemble, _PROBE_TIMEOUT_S) for who, host, port in members
+        ]
         return any(each.result() for each in as_completed(probes))
     finally:
         pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.

@@ -1,6 +1,6 @@
 """The transport: authenticated connections that carry frames, with a bound on every buffer.
 
-- ``sockets``: listening sockets and TCP options.
+- ``sockets``: listening sockets, the choice of their ports, and TCP options.
 - ``handshake``: both sides prove that they know the ensemble's secret; TLS where Ray's ``RAY_USE_TLS`` asks for it.
 - ``frames``: how payloads are delimited in a stream of bytes.
 - ``connection``: one connection that carries frames. Its ``Handler`` gets ``opened``, any number of ``received`` and

@@ -442,6 +442,11 @@ class HandshakeTransport(asyncio.Protocol):
         late = HandshakeFailed(f"the handshake did not finish within {HANDSHAKE_TIMEOUT_S} s.")
         self._timer = loop.call_later(HANDSHAKE_TIMEOUT_S, self._fail, RefusalReason.TIMEOUT, late)
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether TCP, and TLS if configured, were established."""
+        return self._transport is not None
+
     def abandon(self, refusal: RefusalReason, error: Exception) -> None:
         """End the handshake with this error, unless it has ended already."""
         if not self._over:

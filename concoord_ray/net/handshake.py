@@ -317,12 +317,12 @@ class ConnectorHandshake:
         if mismatch is not None:
             return _refuse(mismatch, self._identity, listener.protocol, listener.python)
         transcript = _Transcript(self._identity, listener, self._nonce, message.nonce, self.binding)
-        expected_proof = _proof(self._secret, _LISTENER_LABEL, transcript)
-        if not hmac.compare_digest(expected_proof, message.proof):
-            return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
         if self._expected is not None and listener.member != self._expected:
             text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
             return Step(error=WrongMember(text), refusal=RefusalReason.OTHER_MEMBER)
+        expected_proof = _proof(self._secret, _LISTENER_LABEL, transcript)
+        if not hmac.compare_digest(expected_proof, message.proof):
+            return _refuse(RefusalReason.UNAUTHORIZED, self._identity, listener.protocol, listener.python)
         return Step(reply=_encode(Proof(_proof(self._secret, _CONNECTOR_LABEL, transcript))), peer=listener)
 
 

@@ -17,7 +17,7 @@ import random
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -45,7 +45,7 @@ from concoord_ray.net.handshake import (
     checked_port,
     checked_secret,
 )
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, bind
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, bind, bind_first
 from concoord_ray.paxos.messages import Member, Role
 
 logger = logging.getLogger(__name__)
@@ -102,6 +102,10 @@ class Dialer:
         #: The error with which the peer refused the last attempt; None after any other outcome. After a refusal the
         #: dialer retries only every ``_REFUSED_RETRY_S``.
         self.refusal: ConcoordError | None = None
+        #: Since when, by the loop's clock, no attempt has even got a TCP connection; None if the last one has.
+        self._unreached_since_s: float | None = None
+        #: For how long that was so when the last attempt ended. It is 0 during the first, and None if it is not so.
+        self.unreached_s: float | None = 0.0
         self._identity = identity
         self._secret = checked_secret(secret)
         self._max_frame_bytes = max_frame_bytes
@@ -171,9 +175,12 @@ class Dialer:
         make_handshake = partial(ConnectorHandshake, self._identity, self._secret, self._expected)
         stranger = HandshakeTransport(make_handshake, self._max_frame_bytes, self._handler, settled, self._gone)
         connecting = loop.create_task(self._connect(address, stranger))
+        since_s = self._unreached_since_s or loop.time()
         try:
             # The HandshakeTransport's timer settles `done` even while TCP or TLS are connecting.
             outcome = await done
+            is_reached = stranger.is_connected or outcome.refusal is RefusalReason.TLS
+            self._unreached_since_s, self.unreached_s = (None, None) if is_reached else (since_s, loop.time() - since_s)
             if outcome.connection is not None:
                 await connecting  # cancelling it now would close the transport
             return outcome
@@ -272,11 +279,11 @@ class Peers(Handler):
         """Whether the connections use TLS."""
         return self._tls is not None
 
-    async def listen(self, host: str) -> Address:
-        """Accept connections on a free port, and return the address."""
+    async def listen(self, host: str, ports: Sequence[int] = ()) -> Address:
+        """Accept connections at the first free one of ``ports``, by default at any port, and return the address."""
         tls = self._tls[0] if self._tls else None
         self._listener = Listener(self.identity, self._secret, self._max_frame_bytes, self, tls=tls)
-        return await self._listener.start(host, 0)
+        return self._listener.accept_on(bind_first(host, ports))
 
     def aim(self, role: Role, targets: Iterable[Target]) -> None:
         """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
@@ -303,6 +310,11 @@ class Peers(Handler):
     def refusals(self) -> list[ConcoordError]:
         """Return the error from each dialed member that refuses this process, as for a wrong secret or version."""
         return [dialer.refusal for dialer in self._dialers.values() if dialer.refusal is not None]
+
+    def unreached(self) -> tuple[tuple[Member, Address, float], ...]:
+        """Return each dialed member whose port has not answered, with ``Dialer.unreached_s``. Any thread may ask."""
+        found = ((member, dialer.address, dialer.unreached_s) for member, dialer in self._dialers.copy().items())
+        return tuple((member, address, for_s) for member, address, for_s in found if address and for_s is not None)
 
     def send(self, to: Member, payload: Payload, *, urgent: bool = False) -> bool:
         """Send a frame to a member. Returns False, with nothing sent, if it is not connected or too slow.

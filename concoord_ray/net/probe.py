@@ -33,10 +33,13 @@ _MOST_BYTES = 4096
 _OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, RefusalReason.PYTHON)
 
 
-def is_member(address: Address, ensemble: str, timeout_s: float) -> bool:
-    """Return whether a member answers at ``address`` in time, and does not say that it belongs to another ensemble."""
+def is_member(address: Address, member: Member, ensemble: str, timeout_s: float) -> bool:
+    """Return whether a member answers at ``address`` in time, and does not say that it is another than ``member``.
+
+    The port of a dead member may have gone to any other, also to one of the cluster that asks.
+    """
     contexts = from_environment()
-    handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32))
+    handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32), member)
     try:
         with (
             socket.create_connection(address, timeout_s) as plain,

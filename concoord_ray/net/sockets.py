@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import socket
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from types import ModuleType
 
 from concoord_ray.errors import ConfigurationError
@@ -85,6 +86,43 @@ def bind(host: str, port: int, kind: socket.SocketKind = socket.SOCK_STREAM) -> 
             advice = "Ports below 1024 are for root."
         raise ConfigurationError(f"cannot listen on {Address(host, port)}: {error}. {advice}") from error
     return bound
+
+
+def bind_first(host: str, ports: Sequence[int]) -> socket.socket:
+    """Return a socket that listens at the first of ``ports`` that is free, or at any port if none are given.
+
+    Raises ConfigurationError.
+    """
+    if not ports:
+        return bind(host, 0)
+    reason = None
+    for port in ports:
+        try:
+            return bind(host, port)
+        except ConfigurationError as error:
+            reason = error.__cause__
+    raise ConfigurationError(
+        f"none of the ports from {min(ports)} to {max(ports)} is free on {host} ({reason}). Each member and gateway "
+        f"needs one: give a wider range to init(ports=(low, high))."
+    )
+
+
+def reserve(host: str, ports: Sequence[int]) -> tuple[socket.socket, tuple[int, ...]]:
+    """Reserve one of ``ports`` at random. Return the socket that holds it, and all ports, the reserved one first.
+
+    Ray checks that a port is free, and then gives it to a worker, which dies if it cannot listen there a moment later.
+    A reserved port fails Ray's check, but anybody can still listen at it. So a worker that has just got the port keeps
+    it, and ``bind_first``, which comes a while later, goes on to the next one.
+    """
+    shuffled = random.Random().sample(ports, len(ports))  # A stale address should rarely lead to another member.
+    reservation = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    for place, port in enumerate(shuffled):
+        with contextlib.suppress(OSError):  # It is in use.
+            reservation.bind((host, port))
+            shuffled.insert(0, shuffled.pop(place))
+            break
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Only now, so that members get different ports.
+    return reservation, tuple(shuffled)
 
 
 def is_here(host: str) -> bool:

@@ -13,7 +13,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -182,6 +182,22 @@ def _commands() -> Iterator[tuple[int, list[str]]]:
     else:
         listed = subprocess.check_output(["ps", "-Aww", "-o", "ppid=,args="], timeout=_PS_TIMEOUT_S)
         yield from ((int(words[0]), words[1:]) for words in map(str.split, os.fsdecode(listed).splitlines()))
+
+
+def worker_ports(node_id: str) -> Sequence[int]:
+    """Return the ports that the raylet of a node on this machine gives to workers. Empty if they take any free port.
+
+    If Ray's internals change: the result is empty. Behind a firewall, ``init`` then needs ``ports``.
+    """
+    try:
+        raylets = [words for _, words in _commands() if f"--node_id={node_id}" in words]
+        options = dict(word.partition("=")[::2] for words in raylets for word in words)
+        low, high = int(options["--min_worker_port"]), int(options["--max_worker_port"])
+    except signs_of_change():
+        return ()
+    if listed := options.get("--worker_port_list"):
+        return [int(port) for port in listed.split(",")]
+    return range(low, (high or 65535) + 1) if low else ()
 
 
 def _is_gcs(words: list[str], session: str) -> bool:

@@ -140,6 +140,10 @@ def _finds_directory() -> bool:
     return (cluster.session_directory(here) / "logs").is_dir()
 
 
+def _finds_ports() -> bool:
+    return cluster.worker_ports(ray.get_runtime_context().get_node_id()) is not None
+
+
 def _knows_nodes() -> bool:
     nodes: Any = ray.nodes
     return any(cluster.HEAD_RESOURCE in node["Resources"] for node in nodes()) and bool(cluster.gcs_storage())
@@ -161,6 +165,7 @@ _TRIALS: dict[Callable[[], object], str] = {
     _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",
     lambda: cluster.draining_nodes() is not None: "members leave a node in advance only after 'concoord drain'",
     _knows_nodes: "members do not stay on the head under an autoscaler, and do not notice that the cluster is ending",
+    _finds_ports: "members listen at any free port, and not among Ray's worker ports, unless init() is given ports=",
     _finds_directory: "the members' default files are not beside Ray's logs",
     cluster.knows_job_variables: "members may inherit the runtime_env of the job that starts them",
     _knows_this_worker: "calls are slower, and may hang in a forked child",

@@ -79,6 +79,8 @@ class ProcessInfo(msgspec.Struct, frozen=True):
     temp_dir: str = ""
     #: The node's directory in memory, for the tails of journals (``disk.journal``); empty if there is none.
     shared_memory: str = ""
+    #: The ports at which the role may listen, in the order in which it tries them; empty for any.
+    ports: tuple[int, ...] = ()
 
 
 def gateway_index(node_id: str) -> int:
@@ -204,6 +206,9 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     release: str = UNNAMED
     #: The leader: the number of sessions, by the release of their processes.
     callers: dict[str, int] = {}
+    #: The members whose ports have not answered this one, and for how many seconds (``Peers.unreached``). Reports to
+    #: the registries leave this field empty.
+    unreached: tuple[tuple[Member, Address, float], ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -218,7 +218,7 @@ class Messenger(PeerHandler):
     async def start(self) -> None:
         """Start to listen, to find the registries, and to tick."""
         if self._process is not None:
-            self._address = await self.peers.listen(self._process.host)
+            self._address = await self.peers.listen(self._process.host, self._process.ports)
         self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
         if self._tick_interval_s is not None:
             self._set_ticker(self._tick_interval_s)
@@ -270,7 +270,8 @@ class Messenger(PeerHandler):
         """Return this member's current report."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        report = MemberReport(self.me, self._address, self._process.node_id, self._process.pid, release=RELEASE)
+        node_id, pid = self._process.node_id, self._process.pid
+        report = MemberReport(self.me, self._address, node_id, pid, release=RELEASE, unreached=self.peers.unreached())
         return self._handler.report(report)
 
     def registries_sought(self) -> str:
@@ -305,9 +306,8 @@ class Messenger(PeerHandler):
         """Report to all registries now."""
         if self._process is None:
             return
-        report = encode(
-            Report(replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=()))
-        )
+        short = replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=(), unreached=())
+        report = encode(Report(short))
         for registry in self._registries.values():
             self.peers.send(registry, report)
 

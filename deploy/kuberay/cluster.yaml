@@ -8,9 +8,16 @@ spec:
   authOptions: {mode: token, secretName: concoord-token}
   enableInTreeAutoscaling: true
   headGroupSpec:
-    rayStartParams: {num-cpus: "0"}
+    rayStartParams:
+      num-cpus: "0"
+      <<: &ports # Ray would choose these at random, where network-policy.yaml could not open them.
+        node-manager-port: "6380"
+        object-manager-port: "6381"
+        runtime-env-agent-port: "6382"
+        dashboard-agent-grpc-port: "6383"
     template:
       metadata:
+        labels: {app.kubernetes.io/part-of: concoord}
         annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "false"}
       spec:
         containers:
@@ -41,10 +48,10 @@ spec:
       minReplicas: 1
       maxReplicas: 1
       labels: {concoord: member}
-      rayStartParams: {num-cpus: "0"}
+      rayStartParams: {num-cpus: "0", <<: *ports}
       template:
         metadata:
-          labels: {app: concoord-member}
+          labels: {app: concoord-member, app.kubernetes.io/part-of: concoord}
         spec:
           terminationGracePeriodSeconds: 300
           securityContext: {fsGroup: 100}
@@ -81,10 +88,10 @@ spec:
       minReplicas: 1
       maxReplicas: 1
       labels: {concoord: member}
-      rayStartParams: {num-cpus: "0"}
+      rayStartParams: {num-cpus: "0", <<: *ports}
       template:
         metadata:
-          labels: {app: concoord-member}
+          labels: {app: concoord-member, app.kubernetes.io/part-of: concoord}
         spec:
           terminationGracePeriodSeconds: 300
           securityContext: {fsGroup: 100}
@@ -97,10 +104,10 @@ spec:
       minReplicas: 1
       maxReplicas: 1
       labels: {concoord: member}
-      rayStartParams: {num-cpus: "0"}
+      rayStartParams: {num-cpus: "0", <<: *ports}
       template:
         metadata:
-          labels: {app: concoord-member}
+          labels: {app: concoord-member, app.kubernetes.io/part-of: concoord}
         spec:
           terminationGracePeriodSeconds: 300
           securityContext: {fsGroup: 100}
@@ -112,8 +119,10 @@ spec:
     - groupName: work
       minReplicas: 0
       maxReplicas: 10
-      rayStartParams: {}
+      rayStartParams: *ports
       template:
+        metadata:
+          labels: {app.kubernetes.io/part-of: concoord}
         spec:
           containers:
             - name: ray

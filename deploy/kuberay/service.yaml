@@ -14,9 +14,16 @@ spec:
     headGroupSpec:
       # The members run on the head, since the cluster ends with that anyway.
       labels: {concoord: member}
-      rayStartParams: {num-cpus: "0"}
+      rayStartParams:
+        num-cpus: "0"
+        <<: &ports # Ray would choose these at random, where network-policy.yaml could not open them.
+          node-manager-port: "6380"
+          object-manager-port: "6381"
+          runtime-env-agent-port: "6382"
+          dashboard-agent-grpc-port: "6383"
       template:
         metadata:
+          labels: {app.kubernetes.io/part-of: concoord}
           annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict: "false"}
         spec:
           terminationGracePeriodSeconds: 300
@@ -47,8 +54,10 @@ spec:
       - groupName: work
         minReplicas: 1
         maxReplicas: 10
-        rayStartParams: {}
+        rayStartParams: *ports
         template:
+          metadata:
+            labels: {app.kubernetes.io/part-of: concoord}
           spec:
             containers:
               - name: ray

@@ -68,6 +68,14 @@ def run_isolated(scenario: Callable[[], None], directory: Path, *, needs: str = 
     assert code == 0, f"see the captured output, and the logs in {directory}"
 
 
+def run_behind_filters(scenario: Callable[[], None], directory: Path) -> None:
+    """Run a scenario whose hosts filter packets. Skip the test if they may not."""
+    require("nft")
+    run_isolated(
+        scenario, directory, needs="nft 'add table ip t; add chain ip t c { type filter hook input priority 0; }'"
+    )
+
+
 class Host:
     """One host. Number 1 is the first, on which the scenario itself runs; any other is started."""
 
@@ -130,6 +138,11 @@ class Host:
         """Drop the incoming packets that match an expression of nftables."""
         chain = "add table ip cut; add chain ip cut in { type filter hook input priority 0; }"
         self.run(f"nft '{chain}; add rule ip cut in {match} drop'")
+
+    def open_only(self, *ports: str) -> None:
+        """Let other hosts connect only to these TCP ports, or ranges such as "10-20"."""
+        self.heal()
+        self.drop(f"iifname != lo tcp flags & (syn | ack) == syn tcp dport != {{ {', '.join(ports)} }}")
 
     def heal(self) -> None:
         """Drop no more packets."""

@@ -21,7 +21,7 @@ import jsonschema
 import pytest
 import yaml
 
-from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_isolated
+from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_behind_filters
 from tests.integration.waiting import until
 
 FILES = ROOT / "deploy" / "kuberay"
@@ -29,6 +29,7 @@ CLUSTER, BUDGET = yaml.safe_load_all((FILES / "cluster.yaml").read_text())
 HEAD = CLUSTER["spec"]["headGroupSpec"]
 *MEMBERS, WORK = CLUSTER["spec"]["workerGroupSpecs"]
 SERVICE, JOB = (yaml.safe_load((FILES / name).read_text()) for name in ("service.yaml", "job.yaml"))
+POLICY = yaml.safe_load((FILES / "network-policy.yaml").read_text())["spec"]
 MANUAL = (FILES / "README.md").read_text()
 AWAIT_START, VISIT, AWAIT_UPDATE = re.findall(
     r"kubectl exec \S+ -c ray -- (.*?)(?: \|\| break)?$", MANUAL, re.MULTILINE
@@ -78,6 +79,20 @@ def cluster_of(manifest: dict[str, Any]) -> Any:
     return spec.get("rayClusterConfig") or spec.get("rayClusterSpec") or spec
 
 
+def selects(selector: dict[str, Any], group: dict[str, Any]) -> bool:
+    return bool(selector["matchLabels"].items() <= group["template"]["metadata"]["labels"].items())
+
+
+def test_the_network_policy_selects_every_pod_and_opens_its_ports() -> None:
+    among_pods, _ = POLICY["ingress"]
+    assert among_pods["from"] == [{"podSelector": POLICY["podSelector"]}]
+    opened = {port for each in among_pods["ports"] for port in range(each["port"], each["endPort"] + 1)}
+    for cluster in map(cluster_of, (CLUSTER, SERVICE, JOB)):
+        for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+            assert selects(POLICY["podSelector"], group)
+            assert len(opened & {int(port) for name, port in group["rayStartParams"].items() if "port" in name}) == 4
+
+
 def test_each_member_has_its_own_volume_and_node_and_is_in_the_budget() -> None:
     claims = [claim["metadata"]["name"] for claim in yaml.safe_load_all((FILES / "volumes.yaml").read_text())]
     assert [claim_of(group) for group in MEMBERS] == claims
@@ -85,7 +100,8 @@ def test_each_member_has_its_own_volume_and_node_and_is_in_the_budget() -> None:
     for group in MEMBERS:
         pod = group["template"]
         (apart,) = pod["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-        assert apart["labelSelector"] == BUDGET["spec"]["selector"] == {"matchLabels": pod["metadata"]["labels"]}
+        assert apart["labelSelector"] == BUDGET["spec"]["selector"]
+        assert selects(apart["labelSelector"], group)
         assert group["minReplicas"] == group["maxReplicas"] == 1
 
 
@@ -104,14 +120,14 @@ def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
 @pytest.mark.weekly
 @pytest.mark.timeout(900)
 def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
-    run_isolated(start_update_and_restart, tmp_path)
+    run_behind_filters(start_update_and_restart, tmp_path)
 
 
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_state_passes_from_a_job_through_a_rollback_and_an_update_of_the_service(tmp_path: Path) -> None:
-    run_isolated(run_job_and_update_service, tmp_path)
+    run_behind_filters(run_job_and_update_service, tmp_path)
 
 
 def claim_of(group: dict[str, Any]) -> str:
@@ -138,6 +154,8 @@ class Pod(Host):
         for path, name in mounts.items():
             setup += f"; mkdir -p {OWN / name} {path}; mount --bind {OWN / name} {path}"
         super().__init__(next(self._numbers), variables, f"{setup}; mount -o remount,ro /srv")
+        allowed = (each for rule in POLICY["ingress"] for each in rule["ports"])
+        self.open_only(*(f"{each['port']}-{each.get('endPort', each['port'])}" for each in allowed))
         options = [f"--{name}={value}" for name, value in group["rayStartParams"].items()]
         options += [f"--labels={name}={value}" for name, value in group.get("labels", {}).items()]
         options.append(f"--address={address}" if head else "--head --include-dashboard=false")

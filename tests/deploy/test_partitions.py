@@ -15,7 +15,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from concoord_ray.cluster.gcs import drained_nodes, find_events, find_layout, find_plan, mark_drained
-from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, require, run_isolated
+from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, run_behind_filters
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
@@ -29,10 +29,7 @@ GCS_PORT = 6379
 
 
 def test_service_returns_in_every_partition_that_leaves_a_majority(tmp_path: Path) -> None:
-    require("nft")
-    run_isolated(
-        partitions, tmp_path, needs="nft 'add table ip t; add chain ip t c { type filter hook input priority 0; }'"
-    )
+    run_behind_filters(partitions, tmp_path)
 
 
 class Cluster:

@@ -22,7 +22,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, require, run_isolated
+from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, require, run_behind_filters
 from tests.deploy.test_kuberay import JOB, MANUAL, SERVICE, Pod, cluster_of
 from tests.integration.waiting import until
 from tests.support.s3 import S3Server
@@ -142,7 +142,7 @@ class Traffic:
 def test_requests_notice_only_a_sudden_loss(tmp_path: Path) -> None:
     require("weed")
     assert TAKE_OVER in MANUAL
-    run_isolated(lose_roll_back_and_update, tmp_path)
+    run_behind_filters(lose_roll_back_and_update, tmp_path)
 
 
 def lose_roll_back_and_update() -> None:

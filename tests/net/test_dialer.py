@@ -85,10 +85,17 @@ async def test_a_dialer_connects_to_a_listener_that_starts_later() -> None:
     with socket.create_server(("127.0.0.1", 0)) as reserved:
         address = Address(*reserved.getsockname())
     async with Listener() as listener, dialing(address) as dialer:
-        await asyncio.sleep(0.05)
+        await until(lambda: (dialer.unreached_s or 0.0) > 0.05)
         assert dialer.connection is None
         await listener.start(*address)
-        await until(lambda: dialer.connection is not None)
+        await until(lambda: dialer.connection is not None and dialer.unreached_s is None)
+
+
+async def test_the_port_of_a_peer_that_hangs_does_not_count_as_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        async with dialing(Address(*silent.getsockname())) as dialer:
+            await until(lambda: dialer.unreached_s is None)
 
 
 async def test_another_incarnation_than_expected_is_dialed_again_and_never_opened() -> None:

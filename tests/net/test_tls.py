@@ -139,5 +139,6 @@ async def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
 async def test_a_member_answers_a_probe_over_tls(contexts: Contexts) -> None:
     async with Listener(tls=contexts[0]) as listener:
         address = await listener.listen()
-        assert await asyncio.to_thread(probe.is_member, address, REPLICA.ensemble, 20.0)
-        assert not await asyncio.to_thread(probe.is_member, address, "another", 20.0)
+        assert await asyncio.to_thread(probe.is_member, address, REPLICA.member, REPLICA.ensemble, 20.0)
+        assert not await asyncio.to_thread(probe.is_member, address, REPLICA.member, "another", 20.0)
+        assert not await asyncio.to_thread(probe.is_member, address, CLIENT.member, REPLICA.ensemble, 20.0)

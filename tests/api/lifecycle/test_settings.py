@@ -27,6 +27,11 @@ def test_arguments_come_before_variables(monkeypatch: pytest.MonkeyPatch, select
     assert ensemble.init("here", acceptors=3, storage="").config == expected
 
 
+def test_ports_are_the_same_from_a_variable_and_from_an_argument(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CONCOORD_PORTS", "7000-7099")
+    assert ensemble.init("here").config.ports == ensemble.init("here", ports=(7000, 7099)).config.ports == (7000, 7099)
+
+
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -37,6 +42,9 @@ def test_arguments_come_before_variables(monkeypatch: pytest.MonkeyPatch, select
         ("FAILURE_DOMAIN", "a b"),
         ("RUNTIME_ENV", "[1]"),
         ("RUNTIME_ENV", '{"pip": 3}'),
+        ("PORTS", "7000"),
+        ("PORTS", "7000:7099"),
+        ("PORTS", "7099-7000"),
         ("IMPLICIT_START", "0"),
         ("IMPLICIT_START", "maybe"),
     ],

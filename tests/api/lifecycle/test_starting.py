@@ -7,8 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from concoord_ray.api import ensemble
+from concoord_ray.api import ensemble, health
 from concoord_ray.cluster import actors, gcs, restart
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Node
@@ -16,6 +17,7 @@ from concoord_ray.cluster.restart import DiskScan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
 from concoord_ray.handover import observer
+from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
 from tests.api.lifecycle.conftest import PATIENCE_S, Cluster, Died, Paused, die, holder
@@ -226,3 +228,30 @@ def test_it_is_soon_said_why_there_is_no_leader(
     monkeypatch.setattr(ensemble, "connection_to", lambda *_: SimpleNamespace(client=client))
     ensemble.init("here")
     assert caplog.text.count("its acceptors are gone") == 1
+
+
+@pytest.mark.parametrize(("member", "for_s", "is_closed"), [(1, 5.0, True), (1, 1.0, False), (2, 5.0, False)])
+def test_a_start_warns_of_the_closed_port_of_a_member_that_runs(
+    cluster: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    member: int,
+    for_s: float,
+    is_closed: bool,
+) -> None:
+    def describe(*given: Any) -> actors.Described:
+        described = cluster.describe(*given)
+        there = described.reports[Role.ACCEPTOR, 1] = replace(
+            described.reports[Role.ACCEPTOR, 1], address=Address("far", 7001), node_id="other"
+        )
+        dialed = described.reports[Role.ACCEPTOR, member].member
+        described.reports[Role.REPLICA, 0] = replace(
+            described.reports[Role.REPLICA, 0], unreached=((dialed, there.address, for_s),)
+        )
+        return described
+
+    monkeypatch.setattr(actors, "describe", describe)
+    monkeypatch.setattr(health, "HANDSHAKE_TIMEOUT_S", 0.0)
+    ensemble.init("here")
+    assert ("node other (far) cannot be reached at port 7001 (acceptor 1) from node n (h)" in caplog.text) == is_closed
+    assert ("cannot be reached" in caplog.text) == is_closed
