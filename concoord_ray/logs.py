@@ -24,6 +24,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import islice
 from logging.handlers import SocketHandler
 from typing import Annotated, Any, NamedTuple
 
@@ -347,10 +348,13 @@ class LogReceiver:
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
     def opened(self, sender: _Sender) -> None:
-        """Add a connection. If there are too many, close the oldest that has not sent a valid log line yet."""
+        """Add a connection. If there are too many, close an old one, if possible one without a valid log line yet.
+
+        A sender connects again for its next line. The newer half is spared, since their first lines may be under way.
+        """
         self._senders[sender] = None
         if len(self._senders) > _MAX_SENDERS:
-            next((each for each in self._senders if not each.is_known), sender).cut()
+            min(islice(self._senders, _MAX_SENDERS // 2), key=lambda each: each.is_known).cut()
 
     def closed(self, sender: _Sender) -> None:
         """Remove a connection."""

@@ -57,7 +57,15 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
-from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
+from concoord_ray.errors import (
+    ConfigurationError,
+    NoSuchObject,
+    OutcomeUnknown,
+    Overloaded,
+    Quarantined,
+    QuorumLost,
+    SessionExpired,
+)
 from concoord_ray.pickling.class_resolution import package_of
 from concoord_ray.pickling.code_versions import (
     PYTHON,
@@ -206,11 +214,14 @@ class ReplicatedClass(Generic[P, H_co]):
         """Find a family that spreads over several ensembles by asking one of them, or else create it in all.
 
         Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
-        ensemble that is in both, and before it can call a key.
+        ensemble that is in both, and before it can call a key. Ensembles that have the name already come first, so
+        that an attempt which one of them refuses leaves nothing in the others.
         """
         if (found := find_complete(creation.name or "", creation.ensembles)) is not None:
             return self._create_in(connection_to(found), creation, texts)
-        shards: Any = [self._create_in(attach_or_init(name), creation, texts) for name in sorted(creation.ensembles)]
+        connections = list(map(attach_or_init, sorted(creation.ensembles)))
+        connections.sort(key=partial(_lacks, creation.name or ""))
+        shards: Any = [self._create_in(each, creation, texts) for each in connections]
         shards[0].concoord_update(linked(shards[0].concoord_info()))
         return cast("H_co", shards[0])
 
@@ -283,6 +294,13 @@ class ReplicatedClass(Generic[P, H_co]):
 
 def _has_ray() -> bool:
     return stand_in() is None and not is_forked()
+
+
+def _lacks(name: str, connection: EnsembleConnection) -> bool:
+    try:
+        return not connection.client.call(Lookup(name), readonly=True)
+    except NoSuchObject:
+        return True
 
 
 def _info_of(value: Any) -> ObjectInfo | None:

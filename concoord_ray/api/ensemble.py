@@ -783,8 +783,9 @@ def full_name(name: Any, namespace: Any) -> str:
 
 def check_name(name: Any) -> None:
     """Raise ConfigurationError unless ``name`` is a valid name for an ensemble."""
-    if not isinstance(name, str) or not _NAME.fullmatch(name):
-        raise ConfigurationError(f"name={name!r}: use 1 to 64 letters, digits, dots, dashes and underscores.")
+    if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):  # It becomes a part of paths.
+        text = "use 1 to 64 letters, digits, dots, dashes and underscores, but not '.' or '..'"
+        raise ConfigurationError(f"name={name!r}: {text}.")
 
 
 def checked_object_name(name: Any) -> str:

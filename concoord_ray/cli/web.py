@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import base64
+import contextlib
 import hashlib
 import ipaddress
 import json
@@ -49,6 +50,8 @@ _HEADERS = {
 _PAUSE_S = 1.0
 #: Timeout of a browser's request.
 _REQUEST_S = 20.0
+#: Each connection has a thread. Beyond this number the oldest is closed, and its browser opens another.
+_MAX_CONNECTIONS = 64
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -145,10 +148,12 @@ class Server(ThreadingHTTPServer):
     """The HTTP server of ``concoord web``. It serves the web page at ``/``, and the page's data at ``/state``."""
 
     daemon_threads = True
+    request_queue_size = _MAX_CONNECTIONS
 
     def __init__(self, address: str, port: int, state: PageData) -> None:
         """Raises ConfigurationError if it cannot listen at the address."""
         self.state = state
+        self._connections: list[socket.socket] = []
         try:
             self.is_local = address == "localhost" or ipaddress.ip_address(address).is_loopback
         except ValueError:
@@ -165,6 +170,14 @@ class Server(ThreadingHTTPServer):
         """Bind the socket, but skip ``HTTPServer``'s slow DNS lookup of a host name that is never used."""
         socketserver.TCPServer.server_bind(self)
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
+
+    @override
+    def process_request(self, request: Any, client_address: Any) -> None:
+        self._connections = [each for each in (*self._connections, request) if each.fileno() >= 0]
+        if len(self._connections) > _MAX_CONNECTIONS:
+            with contextlib.suppress(OSError):  # It has just ended.
+                self._connections.pop(0).shutdown(socket.SHUT_RDWR)
+        super().process_request(request, client_address)
 
     @property
     def url(self) -> str:

@@ -20,6 +20,8 @@ FamilyKey = tuple[int, str]
 CONTAINS, CONFIGURE = "family.contains", "family.configure"
 #: The name of a family's ``idle_ttl`` in ``ObjectInfo.given``. No parameter has this name.
 IDLE_TTL = "option idle_ttl"
+#: The most characters in the name of a new object, and in a key. Listings have thousands of names in one message.
+LONGEST_NAME = 4096
 
 _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 
@@ -47,6 +49,11 @@ def home_of(key_text: str, ensembles: tuple[str, ...]) -> str:
 def keyed_name(family_name: str | None, key_text: str) -> str:
     """Return the name of the object for a key."""
     return f"{family_name}[{key_text}]"
+
+
+def shortened(name: str | None) -> str | None:
+    """Return a name for a listing. Only names that are too long to be given to a new object are cut."""
+    return name if name is None or len(name) <= 2 * LONGEST_NAME + 4 else f"{name[:LONGEST_NAME]}..."
 
 
 def split_name(name: str) -> tuple[str, str]:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from itertools import chain
 
 from concoord_ray.protocol.callers import CallSite
+from concoord_ray.protocol.families import shortened
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.runtime.context import Held, Primitive, Waiter, current
 
@@ -30,8 +31,9 @@ def holder_report(held: Held) -> Holder:
     owner, effects = held.owner, current().effects
     for_s = (effects.time_ns - held.since_ns) / 1e9
     process, site = effects.describe(owner.session), owner.site or _UNKNOWN
+    label = shortened(owner.label)
     return Holder(
-        process, owner.session, owner.name, for_s, held.token, held.depth, owner.label, *_where(site), site.in_block
+        process, owner.session, owner.name, for_s, held.token, held.depth, label, *_where(site), site.in_block
     )
 
 
@@ -40,8 +42,8 @@ def waiter_report(waiter: Waiter) -> Waiting:
     owner, effects = waiter.owner, current().effects
     for_s = (effects.time_ns - waiter.parked_at_ns) / 1e9
     process, site = effects.describe(waiter.session), owner.site or _UNKNOWN
-    how = site.is_blocked, waiter.has_timeout
-    return Waiting(process, waiter.session, owner.name, for_s, owner.label, waiter.method, *_where(site), *how)
+    label, how = shortened(owner.label), (site.is_blocked, waiter.has_timeout)
+    return Waiting(process, waiter.session, owner.name, for_s, label, waiter.method, *_where(site), *how)
 
 
 def _where(site: CallSite) -> tuple[str, str, str, int, str]:

@@ -68,7 +68,8 @@ class Families:
             return refuse(NoSuchObject(f"The family with id {key[0]} was deleted, with the objects of all its keys."))
         if objects.find(name := keyed_name(family.info.name, key[1])) is not None:
             return refuse(ObjectExists(f"An object called {name!r} exists, and is not of that family. Delete it."))
-        answer = self._lifecycle.no_room() or self._quarantines.intercept_creation(family, key[1], object_id)
+        answer = self._lifecycle.no_room() or self._lifecycle.too_long("key", key[1][1:-1])
+        answer = answer or self._quarantines.intercept_creation(family, key[1], object_id)
         if answer is None and objects.record(object_id) is None:
             method = f"{family.info.class_name}.__init__"
             mark(object_id, method, FaultKind.CONSTRUCTOR)

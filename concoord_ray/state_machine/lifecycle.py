@@ -35,7 +35,7 @@ from concoord_ray.protocol.commands import (
     Upgrade,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
-from concoord_ray.protocol.families import other_list, split_name
+from concoord_ray.protocol.families import LONGEST_NAME, other_list, split_name
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
@@ -190,7 +190,7 @@ class Lifecycle:
         if (family := objects.find(family_name)) is not None and family.is_family:
             text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
             return refuse(ObjectExists(text))
-        if (refusal := self.no_room()) is not None:
+        if (refusal := self.no_room() or self.too_long("name", command.name or "")) is not None:
             return refusal
         context = CallContext(calls, session.id, seq, command.owner, 0)
         answer = objects.create(context, command)
@@ -253,6 +253,13 @@ class Lifecycle:
             return None
         text = f"There are {count} objects in the ensemble, and max_objects is {limit}."
         return refuse(Overloaded(f"{text} Delete some with concoord.delete(...)."))
+
+    def too_long(self, what: str, text: str) -> Answer | None:
+        """Return a refusal if a name or key is too long for a new object, else None."""
+        if len(text) <= LONGEST_NAME or self._calls.rules_version <= RULES_0_3:
+            return None
+        why = f"The {what} {text[:40]!r}... has {len(text):,} characters, and at most {LONGEST_NAME:,} are allowed."
+        return refuse(ConfigurationError(f"{why} Use a hash of it, such as its SHA-256."))
 
     def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
         if existing.is_family != command.is_family:

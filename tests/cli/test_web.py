@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import socket
 import threading
 import urllib.error
 import urllib.request
@@ -98,6 +100,15 @@ def test_requests_for_another_host_name_are_refused(server: Server) -> None:
     assert get(server, "state", Host="evil.example")[0] == 403
     assert get(server, "state", Host="localhost:1")[0] == 200
     assert get(server, "elsewhere")[0] == 404
+
+
+def test_the_oldest_connections_make_way_for_new_ones(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.cli.web._MAX_CONNECTIONS", 3)
+    with contextlib.ExitStack() as opened:
+        address = "127.0.0.1", server.server_port
+        idle = [opened.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(10)]
+        assert get(server, "")[0] == 200
+        assert [each.recv(1) for each in idle[:8]] == [b""] * 8
 
 
 def test_an_unusable_address_or_port_raises_configuration_error(server: Server) -> None:

@@ -73,6 +73,10 @@ def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> 
             counters(second)
     if other == ["0", "c"]:
         left_in = "a" if is_first else "0"
+        assert concoord.list_objects(ensemble=left_in) == []
+        racing = patch.multiple("concoord_ray.api.decorator", find_complete=lambda *_: None, _lacks=lambda *_: True)
+        with racing, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
+            counters(second)
         with pytest.raises(concoord.ConfigurationError, match="not complete"):
             concoord.get("all", ensemble=left_in)[1]  # type: ignore[index]
         concoord.delete("all", ensemble=left_in)
@@ -174,3 +178,14 @@ def test_the_last_ensemble_is_spared_after_a_failure(ensembles: str, outcomes: A
         in_each("It", ensembles, do, last="b")
     assert re.search(told, repr(raised.value))
     assert [each.args[0] for each in do.mock_calls] == [*tried]
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations("abc"))[1:], ids="".join)
+def test_a_refused_list_leaves_nothing_in_an_ensemble_that_has_lost_its_state(order: tuple[str, ...]) -> None:
+    counters()[5].increment()
+    concoord.shutdown("a")
+    concoord.init("a")
+    with pytest.raises(concoord.ConfigurationError, match="same order"):
+        counters(order)
+    assert concoord.list_objects(ensemble="a") == []
+    assert [counters()[key].increment() for key in (5, 7)] == [2, 1]

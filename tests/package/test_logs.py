@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import pickle
 import socket
@@ -222,6 +223,15 @@ def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatc
         received.wait_for("one", "two", "three")
         for stranger in strangers:
             stranger.close()
+
+
+def test_senders_that_have_fallen_silent_keep_no_other_out(received: Received, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "_MAX_SENDERS", 4)
+    texts = [f"line {number}" for number in range(8)]
+    with contextlib.ExitStack() as senders:
+        for count, text in enumerate(texts, 1):
+            senders.enter_context(send(received, line(text)))
+            received.wait_for(*texts[:count])
 
 
 def test_a_port_in_use_raises_configuration_error(received: Received) -> None:

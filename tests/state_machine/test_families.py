@@ -25,6 +25,7 @@ from concoord_ray.objects import (
 )
 from concoord_ray.objects.locks import Lock
 from concoord_ray.protocol.commands import (
+    RULES_0_3,
     Acknowledge,
     Batch,
     Call,
@@ -36,11 +37,13 @@ from concoord_ray.protocol.commands import (
     FaultKind,
     LinkShards,
     ListObjects,
+    ListUses,
     Resume,
     encode_message,
 )
 from concoord_ray.protocol.families import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.reports import decode_uses
 from concoord_ray.state_machine.quarantine_modes import freeze
 from concoord_ray.state_machine.state_digests import begin_anew
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -285,6 +288,25 @@ def test_a_name_is_refused_to_another_kind_of_object_and_to_another_list_of_ense
         assert refused(client.ask(command)) == "ObjectExists"
     assert refused(client.ask(replace(again, is_family=True, ensembles=("a", "b")))) == "ConfigurationError"
     assert refused(client.ask(of_key(id_of(client.log, "all[1]"), 1, "add"))) == "NoSuchObject"
+
+
+def test_long_names_and_keys_are_refused_but_those_of_the_last_release_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    def locking(length: int, method: str = "acquire") -> Reply:
+        return client.ask(replace(calling(locks, method), family_keys=((locks, f"'{'k' * length}'"),)))
+
+    with monkeypatch.context() as patched:
+        patched.setattr("tests.state_machine.restored.RULES_VERSION", RULES_0_3)
+        client = RestoredLog().open()
+        locks, old = family(client, Lock), client.create(Worker, name="n" * 20_000)
+        assert result(locking(100_000)) is result(locking(4096)) is True
+    assert refused(locking(4097)) == refused(client.ask(creation(Worker, name="n" * 4097))) == "ConfigurationError"
+    assert result(client.ask(replace(creation(Worker, name="n" * 20_000), get_if_exists=True))).object_id == old
+    reply = client.log.machines[0].read(client.entry(ListUses(10)))
+    assert reply is not None
+    report, _ = result(reply)
+    assert sorted(len(each.name or "") for each in decode_uses(report).used) == [4099, 4103]
+    assert result(locking(100_000, "release")) is result(locking(4096, "release")) is None
+    assert result(locking(4096)) is True
 
 
 def test_a_constructor_that_raises_fails_its_call_and_leaves_no_object(log: JudgedLog, client: Client) -> None:

@@ -14,6 +14,7 @@ from reprlib import Repr
 from typing import Any
 
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.families import shortened
 from concoord_ray.protocol.reports import Contended, ObjectUse, WaitGraph
 from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter
 from concoord_ray.runtime.inspection import holder_report, waiter_report
@@ -124,7 +125,7 @@ def _key(who: Held | Waiter) -> tuple[int, str]:
 
 def _names(info: ObjectInfo | None) -> tuple[str | None, str]:
     """Return an object's name and that of its class; ``info`` is None if the object is deleted."""
-    return (None, "") if info is None else (info.name, info.class_name)
+    return (None, "") if info is None else (shortened(info.name), info.class_name)
 
 
 def shown(instance: Any) -> str:
