@@ -19,6 +19,7 @@ from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad
 from concoord_ray.protocol.reports import with_defaults_for_old_pickles
 from concoord_ray.ray_private.self_test import untested_release
+from concoord_ray.roles.limits import limit_warnings
 from concoord_ray.roles.member_directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import ADVICE
 
@@ -83,7 +84,7 @@ class EnsembleStatus:
     #: How many failure domains, such as zones, may fail at the same time. None if ``failure_domain`` is not set.
     tolerates_domain_failures: int | None = None
     #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows;
-    #: and the ports of running members that cannot be reached.
+    #: the ports of running members that cannot be reached; and ``near_limits``.
     warnings: tuple[str, ...] = ()
     #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
     stays_on_head: bool = False
@@ -106,11 +107,14 @@ class EnsembleStatus:
     release: str | None = None
     #: The number of processes with a session, by their release. An ensemble of release 0.3.0 does not count them.
     callers: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
+    #: Those of the ``warnings`` that are about a limit that is 80 % used, or a certificate in the last tenth of its
+    #: life. They do not affect ``is_ready``: a readiness probe that failed for them would itself cause an outage.
+    near_limits: tuple[str, ...] = ()
 
     @property
     def is_ready(self) -> bool:
         """Whether the ensemble is healthy, at full strength, caught up, and as well spread as the cluster allows."""
-        return self.is_healthy and not self.warnings
+        return self.is_healthy and set(self.warnings) <= set(self.near_limits)
 
     @property
     def has_quorum(self) -> bool:
@@ -279,6 +283,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
             *_memory_warnings(reports.values()),
             *_stalls(reports.values()),
             *_mixed_releases(reports.values()),
+            *(near_limits := limit_warnings(reports.values(), plan.config)),
         ),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
@@ -292,6 +297,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
             *_slow_links(reports.values()),
         ),
         load=load,
+        near_limits=near_limits,
         archive_lag_s=None if archive is None else archive.lag_s,
         release=None if furthest is None else furthest.release,
         callers={} if furthest is None else furthest.callers,

@@ -175,7 +175,7 @@ def _init(options: argparse.Namespace) -> int:
         f"{f', archive {config.archive}' if config.archive else ''}."
     )
     until_s = min(until_s, time.monotonic() + _SETTLING_S)
-    while (status := started.status()).warnings and time.monotonic() < until_s:
+    while not (status := started.status()).is_ready and time.monotonic() < until_s:
         time.sleep(_NODE_POLL_INTERVAL_S)
     for warning in status.warnings:
         print(f"Warning: {warning}", file=sys.stderr)

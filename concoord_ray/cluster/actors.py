@@ -417,7 +417,7 @@ class RoleActor:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        from concoord_ray.cluster.monitoring import Exporter, report_start  # noqa: PLC0415
+        from concoord_ray.cluster.monitoring import Exporter, report_start, with_limits  # noqa: PLC0415
 
         try:
             role = _class_of(boot.role)(boot, process, self._discovery)
@@ -436,7 +436,8 @@ class RoleActor:
             self._recording = asyncio.get_running_loop().create_task(report_start(boot, role.messenger.own_report()))
         if boot.role in (Role.ACCEPTOR, Role.REPLICA):
             exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")
-            self._exporting = asyncio.get_running_loop().create_task(exporter.keep_exporting(role.measure))
+            exporting = exporter.keep_exporting(lambda: with_limits(role.measure(), role.messenger.own_report()))
+            self._exporting = asyncio.get_running_loop().create_task(exporting)
         return True
 
     async def _keep_starting(self, boot: Boot, process: ProcessInfo) -> None:

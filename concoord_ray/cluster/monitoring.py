@@ -18,8 +18,9 @@ from typing_extensions import override
 
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import LoggedEvent, Plan, Starved
+from concoord_ray.roles.limits import life_used
 from concoord_ray.roles.member_directory import Boot, MemberReport
-from concoord_ray.roles.metrics import Meter, Metric, event_logger
+from concoord_ray.roles.metrics import CERTIFICATE_LIFE, LIMIT_USED, Meter, Metric, event_logger
 from concoord_ray.roles.process_priority import CpuWaits
 
 logger = logging.getLogger(__name__)
@@ -73,6 +74,13 @@ class Exporter:
             made = kind(f"concoord_{metric.name}", metric.description, tag_keys=tuple(labels), **options)
             self._series[metric, label_value] = made.set_default_tags(labels)
         return self._series[metric, label_value]
+
+
+def with_limits(meter: Meter, report: MemberReport) -> Meter:
+    """Add the gauges that follow from a member's report, and return the meter."""
+    meter.gauges.update(((LIMIT_USED, name), share) for name, share in report.limits.items())
+    meter.gauges[CERTIFICATE_LIFE, ""] = life_used(report)
+    return meter
 
 
 class EventRecorder(logging.Handler):

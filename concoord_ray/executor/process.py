@@ -38,6 +38,7 @@ from concoord_ray.protocol.executor_messages import (
     Forked,
     Save,
 )
+from concoord_ray.protocol.executor_results import Usage
 
 #: Snapshots have a lower priority than calls.
 _NICENESS = 5
@@ -92,7 +93,7 @@ class _ReplicaConnection:
         self._socket.close()
         MARKER.memory = bytearray(SIZE_BYTES)
 
-    def fork(self) -> _ReplicaConnection:
+    def fork(self, usage: Usage) -> _ReplicaConnection:
         """Handle ``Fork``. Returns this connection in the parent, and a new one in the child."""
         self._children = [pid for pid in self._children if not _has_ended(pid)]
         try:
@@ -106,7 +107,7 @@ class _ReplicaConnection:
             self._children.append(pid)
         for descriptor in self._descriptors:
             os.close(descriptor)
-        self.respond(Forked(pid, _has_threads()))
+        self.respond(Forked(pid, _has_threads(), usage))
         return self
 
 
@@ -155,7 +156,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
         while True:
             request = connection.receive()
             if type(request) is Fork:
-                connection = connection.fork()
+                connection = connection.fork(handler.machine.usage())
                 continue
             if type(request) is Save and request.is_fork:
                 os.nice(_NICENESS)

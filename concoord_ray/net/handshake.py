@@ -24,6 +24,7 @@ receiver, never taken from the wire. Messages are MessagePack of fixed types; no
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import hmac
 import ipaddress
@@ -33,7 +34,7 @@ import secrets
 import ssl
 import sys
 from enum import Enum
-from typing import Annotated, NamedTuple, Protocol, Union
+from typing import Annotated, Any, NamedTuple, Protocol, Union
 
 import msgspec
 
@@ -148,6 +149,26 @@ def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
                 f"RAY_USE_TLS is set but {name}={path!r} cannot be read: check the path and its permissions."
             )
     return _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
+
+
+def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tuple[int, int], ...]:
+    """Return the Unix times between which the contexts' certificate is valid, and those of its CA's newest.
+
+    ``ssl`` shows only the certificate of a peer, so the two contexts shake hands in memory. The result is empty if they
+    cannot: real connections then fail too, and say why.
+    """
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client, server = dialing.wrap_bio(back, there), listening.wrap_bio(there, back, server_side=True)
+    with contextlib.suppress(ssl.SSLError, ValueError):
+        for end in (client, server) * 3:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        own: Any = client.getpeercert()
+        found = [own, *(each for each in dialing.get_ca_certs() if each["subject"] == own["issuer"])]
+        seconds = ssl.cert_time_to_seconds
+        first, *others = [(seconds(each["notBefore"]), seconds(each["notAfter"])) for each in found]
+        return first, *sorted(others, key=lambda each: each[1])[-1:]
+    return ()
 
 
 def channel_binding(transport: asyncio.BaseTransport) -> bytes:

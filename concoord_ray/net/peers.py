@@ -18,7 +18,7 @@ import socket
 import ssl
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple, Protocol
 
 from typing_extensions import override
@@ -376,6 +376,16 @@ class Peers(Handler):
             await dialer.wait_closed()
         if self._listener is not None:
             await self._listener.close()
+
+    @property
+    def limits(self) -> dict[str, float]:
+        """The share of ``max_client_connections`` that is in use."""
+        return {"max_client_connections": self._clients / self._max_clients}
+
+    @cached_property
+    def certificates(self) -> tuple[tuple[int, int], ...]:
+        """The ``handshake.validities`` of the certificate that this process has loaded, whatever its file has now."""
+        return handshake.validities(*self._tls) if self._tls else ()
 
     @override
     def opened(self, connection: Connection) -> None:

@@ -7,7 +7,7 @@ from typing import Union
 import msgspec
 
 from concoord_ray.protocol.commands import FaultRecord, Reading, ReplyDigests
-from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.messages import Reply
 
 #: Size of one read from the socket; larger ones make malloc map memory each time.
@@ -51,6 +51,8 @@ class Forked(_JobMessage, tag=4):
     pid: int
     #: Whether a library has started threads in the executor. The forked child does not have them.
     has_threads: bool = False
+    #: It comes with this message because a fork follows each change within a second, and calls need not pay for it.
+    usage: Usage = Usage()
 
 
 class Piece(_JobMessage, tag=5):

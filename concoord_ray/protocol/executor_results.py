@@ -59,6 +59,19 @@ class Expiry(msgspec.Struct, frozen=True):
     waiters: int
 
 
+class Usage(msgspec.Struct, frozen=True):
+    """How near the replicated state is to its limits."""
+
+    #: By the name of a setting, the share of that limit that is in use.
+    shares: dict[str, float] = {}
+    #: The ensemble time at which all idempotency keys have expired. Only the next calls remove them.
+    keys_until_ns: int = 0
+
+    def at(self, time_ns: int) -> dict[str, float]:
+        """Return the ``shares`` at a later ensemble time, if there have been no calls since."""
+        return self.shares if time_ns < self.keys_until_ns else self.shares | {"max_idempotency_keys": 0.0}
+
+
 class Applied(msgspec.Struct, array_like=True, gc=False):
     """The results of applying slots."""
 

@@ -111,6 +111,9 @@ class Backlog:
         #: Proposed and not applied, as (slot, number of entries, size).
         self._proposed: deque[tuple[int, int, int]] = deque()
 
+    def __len__(self) -> int:
+        return self._taken
+
     def is_full(self) -> bool:
         """Return whether clients' commands must be refused for now."""
         return self._taken >= self._max_taken or self._taken_bytes >= self._max_taken_bytes
@@ -482,6 +485,15 @@ class Service:
         """The number of sessions by the release of their processes, if this replica leads. Any thread may ask."""
         leases = list(self._leases.values()) if self._leadership[0] else []
         return dict(Counter(lease.release for lease in leases if lease.release))
+
+    @property
+    def limits(self) -> dict[str, float]:
+        """The shares that are in use of the limits at which calls have to wait."""
+        queued = max(len(self._backlog), len(self.readings.unanswered))
+        return {
+            "max_queued_commands": queued / self._config.max_queued_commands,
+            "max_log_bytes": self.replica.learner.log_bytes / self._config.max_log_bytes,
+        }
 
     @property
     def checked_slot(self) -> int:

@@ -209,6 +209,10 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     #: The members whose ports have not answered this one, and for how many seconds (``Peers.unreached``). Reports to
     #: the registries leave this field empty.
     unreached: tuple[tuple[Member, Address, float], ...] = ()
+    #: By the name of a setting, the share of that limit that is in use. Reports to the registries leave this empty.
+    limits: dict[str, float] = {}
+    #: The Unix times between which the member's TLS certificate is valid, and that of its CA.
+    certificates: tuple[tuple[int, int], ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

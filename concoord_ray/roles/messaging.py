@@ -272,7 +272,7 @@ class Messenger(PeerHandler):
             raise RuntimeError(f"{self.me} does not listen yet")
         node_id, pid = self._process.node_id, self._process.pid
         report = MemberReport(self.me, self._address, node_id, pid, release=RELEASE, unreached=self.peers.unreached())
-        return self._handler.report(report)
+        return self._handler.report(replace(report, limits=self.peers.limits, certificates=self.peers.certificates))
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
@@ -307,7 +307,7 @@ class Messenger(PeerHandler):
         if self._process is None:
             return
         short = replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=(), unreached=())
-        report = encode(Report(short))
+        report = encode(Report(replace(short, limits={})))
         for registry in self._registries.values():
             self.peers.send(registry, report)
 

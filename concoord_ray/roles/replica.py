@@ -36,7 +36,7 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
-from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.replication.service import Service, ToClient
@@ -379,6 +379,7 @@ class ReplicaRole(MessageHandler):
         service = self._service
         if service is None:
             return report
+        usage = Usage() if self._supervisor is None else self._supervisor.usage
         return msgspec.structs.replace(
             report,
             view=service.replica.view,
@@ -402,6 +403,7 @@ class ReplicaRole(MessageHandler):
             decided_slot=service.replica.read_barrier,
             last_token=service.last_token,
             slow_link=service.replica.slow_link,
+            limits=report.limits | service.limits | usage.at(service.now_ns(time.monotonic())),
             callers=service.callers,
         )
 

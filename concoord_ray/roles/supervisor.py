@@ -49,7 +49,7 @@ from concoord_ray.protocol.executor_messages import (
     Save,
     Saved,
 )
-from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.replication.snapshot_transfer import Snapshot
@@ -233,6 +233,8 @@ class Supervisor:
         self.stuck_slot: int | None = None
         #: Whether a rollback needs a snapshot, since it would have too much to replay, or nothing to start from.
         self.wants_snapshot = False
+        #: How near the state was to its limits at the last fork.
+        self.usage = Usage()
         self.slow_log = SlowLog(boot.config.slow_method_s)
         #: The share of the time for which the executor may work (``replication.catching_up``), and its work beyond
         #: that.
@@ -488,6 +490,7 @@ class Supervisor:
     def _forked(self, response: Forked) -> None:
         copy, self._pending, self.is_starting = self._pending, None, False
         assert isinstance(copy, ExecutorProcess)
+        self.usage = response.usage
         if not response.pid or not copy.is_open:
             copy.kill()
             self._fork_failed("its node is short of memory or of processes")

@@ -65,7 +65,7 @@ class IdempotentCalls:
             text = (
                 f"The ensemble has {n_keys} idempotency keys, and max_idempotency_keys is "
                 f"{config.max_idempotency_keys}. This call was not executed. Try again when older keys have expired; "
-                f"or start the ensemble with a larger limit, or a shorter idempotency_ttl_s."
+                f"or raise the limit with concoord.restart(max_idempotency_keys=...), or shorten idempotency_ttl_s."
             )
             return refuse(Overloaded(text))
         if state.quarantines.cases and keep_release(self._calls, session.id, seq, command):

@@ -252,7 +252,7 @@ class Lifecycle:
         if count + more <= limit:
             return None
         text = f"There are {count} objects in the ensemble, and max_objects is {limit}."
-        return refuse(Overloaded(f"{text} Delete some with concoord.delete(...)."))
+        return refuse(Overloaded(f"{text} Delete some, or raise it with concoord.restart(max_objects=...)."))
 
     def too_long(self, what: str, text: str) -> Answer | None:
         """Return a refusal if a name or key is too long for a new object, else None."""

@@ -25,6 +25,7 @@ from concoord_ray.errors import (
     OutcomeUnknown,
     ProtocolViolation,
 )
+from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.callers import Owner
@@ -69,7 +70,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
-from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
@@ -167,6 +168,21 @@ class StateMachine:
     def quarantined(self) -> tuple[Quarantine, ...]:
         """The quarantined objects."""
         return self._quarantines.listed()
+
+    def usage(self) -> Usage:
+        """Return how near the state is to its limits. This looks at every session."""
+        state, config, sessions = self.state, self._config, self.state.sessions.values()
+        kept_bytes = state.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes  # It has its own limit.
+        used = {
+            "max_objects": len(state.objects),
+            "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
+            "max_parked_calls": state.n_parked,
+            "max_calls_per_process": max((len(each.parked) for each in sessions), default=0),
+            "max_unacknowledged_bytes": max([kept_bytes, *(each.kept_bytes for each in sessions)]),
+            "max_sessions": len(sessions),
+        }
+        keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
+        return Usage({name: count / getattr(config, name) for name, count in used.items()}, min(keys_until_ns, NEVER))
 
     # Slots.
 

@@ -83,6 +83,21 @@ groups:
           summary: "The log of ensemble {{ $labels.ensemble }} is nearly full. Commands wait when it is."
           description: "Run `concoord status`, and look for a replica that is behind or cannot take a snapshot."
 
+      - alert: ConcoordLimitNear
+        expr: max by (ensemble, limit) (ray_concoord_limit_used_ratio{limit!="max_log_bytes"}) >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ensemble {{ $labels.ensemble }} uses {{ $value | humanizePercentage }} of {{ $labels.limit }}. Calls fail at that limit."
+          description: "Raise it with concoord.restart({{ $labels.limit }}=...). `concoord status` says how to use less."
+
+      - alert: ConcoordCertificateEnding
+        expr: max by (ensemble, member) (ray_concoord_certificate_life_used_ratio) >= 0.9
+        labels: {severity: warning}
+        annotations:
+          summary: "The TLS certificate of {{ $labels.member }} of ensemble {{ $labels.ensemble }}, or that of its CA, ends soon."
+          description: "Renew the files, and call concoord.restart(). `concoord status` has the date."
+
       - alert: ConcoordMemoryLow
         expr: max by (ensemble, member) (2 * ray_concoord_memory_used_bytes - ray_concoord_memory_left_bytes) > 0
         for: 2m

@@ -91,6 +91,24 @@ tests:
         exp_samples: [{labels: '{alertname="ConcoordLogNearlyFull",ensemble="e"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'ray_concoord_limit_used_ratio{ensemble="e",limit="max_objects"}', values: 0.79x30 0.8x30}
+      - {series: 'ray_concoord_limit_used_ratio{ensemble="e",limit="max_sessions"}', values: 0.5x61}
+      - {series: 'ray_concoord_limit_used_ratio{ensemble="e",limit="max_log_bytes"}', values: 0.9x61}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordLimitNear",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'ray_concoord_certificate_life_used_ratio{ensemble="e",member="replica-0"}', values: 0.89x30 0.9x30}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordCertificateEnding",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'ray_concoord_memory_used_bytes{ensemble="e",member="replica-0"}', values: 40x30 60x30}
       - {series: 'ray_concoord_memory_left_bytes{ensemble="e",member="replica-0"}', values: 100x61}
     promql_expr_test:

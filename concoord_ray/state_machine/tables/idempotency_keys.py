@@ -60,6 +60,11 @@ class KeyTable:
     def __iter__(self) -> Iterator[UsedKey]:
         return iter(self._all)
 
+    @property
+    def last_used_ns(self) -> int:
+        """The ensemble time of the newest key's call; 0 if there is none."""
+        return next((used.used_at_ns for used in reversed(self._all)), 0)
+
     def find(self, object_id: int, key: str) -> UsedKey | None:
         """Return the record of a key, None if no call of that object has used the key."""
         keys = self._by_object.get(object_id)

@@ -1,0 +1,49 @@
+"""Warn of the limits at which calls fail, and of the end of a TLS certificate, while there is still time to act.
+
+Each member reports the share that is in use of every limit that it knows (``MemberReport.limits``). The status and the
+metrics are both made from these reports.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from concoord_ray.config import Config
+from concoord_ray.roles.member_directory import MemberReport
+
+#: The share of a limit, and of a certificate's life, from which the status warns. The alert rules have the same.
+_LIMIT_SHARE, _LIFE_SHARE = 0.8, 0.9
+
+#: By setting: what can be done instead of raising it.
+_REMEDIES = {
+    "max_objects": "Delete objects, or give families an idle_ttl",
+    "max_idempotency_keys": "Shorten idempotency_ttl_s",
+    "max_parked_calls": "Let fewer calls wait",
+    "max_calls_per_process": "Let fewer calls of one process wait",
+    "max_unacknowledged_bytes": "Keep fewer large results in flight",
+    "max_sessions": "Call from fewer processes",
+    "max_client_connections": "Call from fewer processes",
+    "max_queued_commands": "Send fewer calls at once",
+    "max_log_bytes": "Look for a replica that is behind or cannot take a snapshot",
+}
+
+
+def life_used(report: MemberReport) -> float:
+    """Return the share of its life that a member's TLS certificate has behind it; 0 without one."""
+    return max(((time.time() - begin_s) / max(1, end_s - begin_s) for begin_s, end_s in report.certificates), default=0)
+
+
+def limit_warnings(reports: Collection[MemberReport], config: Config) -> tuple[str, ...]:
+    """Return a warning for each limit that is near, and for each node whose certificate ends soon."""
+    found = []
+    for name, remedy in _REMEDIES.items():
+        share, limit = max((each.limits.get(name, 0) for each in reports), default=0), getattr(config, name)
+        if share >= _LIMIT_SHARE:
+            text = f"{share:.0%} of {name}={limit} is in use, and calls fail at that limit."
+            found.append(f"{text} {remedy}, or raise it with concoord.restart({name}={2 * limit}).")
+    for report in (each for each in reports if life_used(each) >= _LIFE_SHARE):
+        end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(end_s for _, end_s in report.certificates)))
+        text = f"The TLS certificate on node {report.node_id:.8}, or that of its CA, ends at {end}."
+        found.append(f"{text} No connection can be opened after that. Renew the files, and call concoord.restart().")
+    return tuple(dict.fromkeys(found))
