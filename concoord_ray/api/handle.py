@@ -184,7 +184,12 @@ class Method(Generic[P, R]):
         command = self._command(client, args, kwargs)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
         result: R = client.call(
-            command, readonly=self._is_readonly, timeout_s=self._timeout_s, flags=self._flags, wait_s=wait_s
+            command,
+            readonly=self._is_readonly,
+            timeout_s=self._timeout_s,
+            flags=self._flags,
+            wait_s=wait_s,
+            about=self._handle._info,
         )
         return result
 
@@ -214,6 +219,7 @@ class Method(Generic[P, R]):
             flags=self._flags,
             wait_s=wait_s,
             line=line,
+            about=self._handle._info,
         )
         return result
 
@@ -248,7 +254,9 @@ class Method(Generic[P, R]):
         command = self._command(connection.client, args, kwargs, used)
         used.append(self._handle)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
-        call = PendingCall(command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False)
+        call = PendingCall(
+            command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False, about=self._handle._info
+        )
         if values:
             return start_for_ref(connection, call, values, used, functools.partial(self._with_values, args, kwargs))
         return start_for_ref(connection, call, values, used)
@@ -318,7 +326,8 @@ class _GivingBack(Method[P, R]):
         try:
             positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_connection().client
-            call = PendingCall(self._command(client, positional, keywords), False, self._flags, self._timeout_s)
+            command = self._command(client, positional, keywords)
+            call = PendingCall(command, False, self._flags, self._timeout_s, about=self._handle._info)
             client.run(call)
             result: R = call.result()
             return result

@@ -89,10 +89,13 @@ def start_for_ref(
     def finished() -> None:
         window.leave(call)
         handles.clear()
+        if span is not None:
+            span.end(call.ending, client.off_loop)
 
     connection.check_has_ray()
     client.check_open()
     window.wait(call)
+    span = call.start_span()
     try:
         window.enter(call)
         made = None if connection.make_ref is None else connection.make_ref(call, finished)

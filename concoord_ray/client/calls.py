@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import math
 import pickle
+import sys
 import threading
 import time
 import weakref
@@ -14,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from msgspec.structs import replace
@@ -33,6 +34,7 @@ from concoord_ray.protocol.commands import (
     REFUSED,
     Call,
     Command,
+    Create,
     Entry,
     MethodFlag,
     ObjectInfo,
@@ -46,6 +48,9 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.deliveries import receipt_of
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.wire import Result
+
+if TYPE_CHECKING:
+    from concoord_ray.client.tracing import CallSpan
 
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
@@ -180,11 +185,13 @@ class PendingCall:
         *,
         is_blocked: bool = True,
         line: SourceLine | None = None,
+        about: ObjectInfo | None = None,
     ) -> None:
         """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up.
 
         A call that may wait gets its ``CallSite`` here. ``is_blocked`` is False if this thread or task may do other
-        things meanwhile. ``line`` is needed only if the user's line is no longer on the stack.
+        things meanwhile. ``line`` is needed only if the user's line is no longer on the stack. ``about`` is the
+        called object, for the call's span.
         """
         if flags & PARKS and type(command) is Call:
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
@@ -195,10 +202,23 @@ class PendingCall:
         self.command = command
         self.readonly = readonly
         self.flags = flags
+        self.about = about
         if timeout_s is not None:
             self.timeout_s, self.deadline_s = timeout_s, time.monotonic() + timeout_s
         if wait_s is not None:
             self.wait_s = wait_s
+
+    def start_span(self) -> CallSpan | None:
+        """Start the span of a method's or a constructor's call, if an OpenTelemetry span is recording here."""
+        current_span = getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None)
+        if current_span is None or not current_span().is_recording():
+            return None
+        from concoord_ray.client.tracing import CallSpan  # noqa: PLC0415  # It needs OpenTelemetry.
+
+        command = self.command
+        if type(command) is Call and self.about is not None:
+            return CallSpan(command, self.about)
+        return CallSpan(command, command) if type(command) is Create else None
 
     def end(self, ending: Ending) -> None:
         """Record how the call ended, and wake its caller. Only the first ending counts."""
@@ -227,6 +247,8 @@ class PendingCall:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         self.on_end = partial(waker_of(loop).wake, future)
+        if (span := self.start_span()) is not None:
+            future.add_done_callback(lambda _: span.end(self.ending))
         return future
 
     def result(self) -> Any:

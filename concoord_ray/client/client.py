@@ -44,7 +44,7 @@ from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
-from concoord_ray.protocol.commands import Command, SetLease
+from concoord_ray.protocol.commands import Command, ObjectInfo, SetLease
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 
@@ -221,6 +221,14 @@ class Client:
 
     def run(self, call: PendingCall) -> None:
         """Start a call, and block until it has ended. A caller that is interrupted has to ``cancel`` it."""
+        span = call.start_span()
+        try:
+            self._run_call(call)
+        finally:
+            if span is not None:
+                span.end(call.ending)
+
+    def _run_call(self, call: PendingCall) -> None:
         if not self._inbox and self.tracker.newest is None:  # Else it could overtake an earlier call.
             self._fast_path.attempt(call)
             if call.ending is not None:
@@ -258,6 +266,7 @@ class Client:
         timeout_s: float | None = None,
         flags: int = 0,
         wait_s: float | None = None,
+        about: ObjectInfo | None = None,
     ) -> Any:
         """Make a call and wait for its result. A timeout or an interrupt (Ctrl-C) cancels the call.
 
@@ -265,8 +274,9 @@ class Client:
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
 
         ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.signatures.longest_wait_s``.
+        ``about`` is the called object, for a trace.
         """
-        call = PendingCall(command, readonly, flags, timeout_s, wait_s)
+        call = PendingCall(command, readonly, flags, timeout_s, wait_s, about=about)
         try:
             self.run(call)
             return call.result()
@@ -283,9 +293,10 @@ class Client:
         flags: int = 0,
         wait_s: float | None = None,
         line: SourceLine | None = None,
+        about: ObjectInfo | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        call = PendingCall(command, readonly, flags, timeout_s, wait_s, line=line)
+        call = PendingCall(command, readonly, flags, timeout_s, wait_s, line=line, about=about)
         window = self.windows[flags & PARKS]
         try:
             window.enter(call)

@@ -86,7 +86,8 @@ class Taking(NamedTuple):
         is_exact = self.calls.grant == "token" or self.kwargs.get("ttl") is not None
         context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact)
         command = replace(command, block=context.id)
-        return PendingCall(command, False, PARKS, wait_s if self.is_guarded else None, wait_s), context
+        timeout_s = wait_s if self.is_guarded else None
+        return PendingCall(command, False, PARKS, timeout_s, wait_s, about=self.objects[0]), context
 
     def is_grant(self, result: Any) -> bool:
         """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
@@ -303,6 +304,7 @@ class ContextManager:
             within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
         release = PendingCall(taking.release(block.context, grant, _INTERRUPTED), False, GIVES_BACK)
+        release.about = block.acquire.about
         release.session = ending.session  # In a later session it could release another caller's grant.
         if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
             release.end(NO_RESULT)
@@ -467,14 +469,15 @@ class WaitFor:
     """The ``wait_for`` method of a condition."""
 
     def __init__(self, condition: ObjectManager) -> None:
-        self._condition = condition
+        self._condition, self._about = condition, condition.concoord_info()
 
     def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
         client, make = self._condition.concoord_caller()
         result = predicate()
         for left_s in () if result else _timeouts(timeout):
-            is_notified = client.call(make("wait", (), {"timeout": left_s}), flags=PARKS, wait_s=seconds_of(left_s))
+            wait = make("wait", (), {"timeout": left_s})
+            is_notified = client.call(wait, flags=PARKS, wait_s=seconds_of(left_s), about=self._about)
             if (result := predicate()) or is_notified is False:
                 break
         return result
@@ -496,7 +499,8 @@ class WaitFor:
         result = await _value(predicate)
         for left_s in () if result else _timeouts(timeout):
             wait = make("wait", (), {"timeout": left_s})
-            is_notified = await client.call_async(wait, flags=PARKS, wait_s=seconds_of(left_s), line=line)
+            wait_s = seconds_of(left_s)
+            is_notified = await client.call_async(wait, flags=PARKS, wait_s=wait_s, line=line, about=self._about)
             if (result := await _value(predicate)) or is_notified is False:
                 break
         return result

@@ -70,11 +70,11 @@ class _SteppingClient(Client):
         self.replica.settle()
 
     @override
-    def run(self, call: PendingCall) -> None:
+    def _run_call(self, call: PendingCall) -> None:
         if SANDBOX.has_this_thread and not call.flags & GIVES_BACK:  # A finalizer may release a lock.
             raise ConfigurationError(_INSIDE)
         if self.is_on_loop:
-            super().run(call)
+            super()._run_call(call)
             return
         self.begin(call)
         while not call.wait(_LOOK_AGAIN_S):

@@ -1,0 +1,66 @@
+"""OpenTelemetry spans for calls. ``PendingCall.start_span`` loads this module only once a span is recording.
+
+A span has no arguments, no result and no error message, since any of these may contain a user's data.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from functools import partial
+
+from opentelemetry import trace
+
+from concoord_ray.client.session import Ending
+from concoord_ray.errors import CallCancelled
+from concoord_ray.pickling.exceptions import error_summary
+from concoord_ray.protocol.commands import Call, Create, ObjectInfo, Outcome, decode_refusal
+from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.releases import RELEASE
+
+
+class CallSpan:
+    """The span of one call, which begins now as a child of the current span."""
+
+    def __init__(self, command: Call | Create, about: ObjectInfo | Create) -> None:
+        method = command.method if isinstance(command, Call) else "__init__"
+        attributes = {"concoord.class": about.class_name, "concoord.method": method}
+        if about.name is not None:
+            attributes["concoord.object"] = about.name
+        tracer = trace.get_tracer("concoord_ray", RELEASE)
+        #: The span, until it ends.
+        self._open = [tracer.start_span(f"{about.class_name}.{method}", None, trace.SpanKind.CLIENT, attributes)]
+
+    def end(self, ending: Ending | None, run: Callable[[Callable[[], None]], None] = lambda step: step()) -> None:
+        """End the span now, unless it has ended. Without an ``ending``, the caller has stopped waiting.
+
+        Exporters may block, so a thread that must not passes a ``run`` that does the work on another.
+        """
+        try:
+            span = self._open.pop()
+        except IndexError:
+            return
+        run(partial(_finish, span, ending, time.time_ns()))
+
+
+def _finish(span: trace.Span, ending: Ending | None, end_ns: int) -> None:
+    outcome, error_type = _outcome_of(ending)
+    span.set_attribute("concoord.outcome", outcome)
+    if error_type:
+        span.set_attribute("error.type", error_type)
+        span.set_status(trace.StatusCode.ERROR)
+    span.end(end_ns)
+
+
+def _outcome_of(ending: Ending | None) -> tuple[str, str]:
+    """Return how a call has ended, and the name of its error's class, if it has one. This unpickles nothing."""
+    if ending is None or (not isinstance(ending, Reply) and isinstance(ending.error, CallCancelled)):
+        return "cancelled", ""
+    if not isinstance(ending, Reply):
+        return "failed", type(ending.error).__name__
+    if ending.outcome == Outcome.RAISED:
+        return "raised", re.split(r"[:\s]", error_summary(ending.payload))[0]
+    if ending.outcome == Outcome.REFUSED:
+        return "failed", decode_refusal(ending.payload).error
+    return "returned", ""
