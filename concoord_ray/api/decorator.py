@@ -51,7 +51,7 @@ from concoord_ray.api.ensemble import (
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
 from concoord_ray.caller.reference_counting import CountedReference
-from concoord_ray.client.call_sites import call_site, calling_line
+from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import gcs
@@ -270,7 +270,7 @@ class ReplicatedClass(Generic[P, H_co]):
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         for name in ensembles:
             check_ensemble(used, name)
-        site = call_site(calling_line(), "", "", False, False)
+        site = own_site()
         creation = Create(
             name=self._name,
             get_if_exists=bool(self.chosen.get("get_if_exists")),
@@ -663,7 +663,8 @@ def upgrade(
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
-    command = Upgrade(handle.concoord_info().object_id, cls.__name__, encoded, methods, about, pickled, others, force)
+    object_id = handle.concoord_info().object_id
+    command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
     if isinstance(handle, SpreadHandle):
         _upgrade_shards(handle, command)
     else:

@@ -30,6 +30,7 @@ from concoord_ray.api.health import EnsembleStatus, find_closed_ports, gather_st
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
 from concoord_ray.archive.ownership import DesiredState
 from concoord_ray.caller.ensemble_connection import ask, ask_any, check_has_members, connection_to, detach, stand_in
+from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.pagination import all_uses, list_all
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.cluster import actors, environment, gcs
@@ -571,7 +572,7 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
     still held a lock. Raises ConfigurationError if there is no such session.
     """
     return decode_session_uses(
-        ask(or_default(ensemble), EndSession(_positive(session), _positive(limit)), readonly=False)[1]
+        ask(or_default(ensemble), EndSession(_positive(session), _positive(limit), own_site()), readonly=False)[1]
     )
 
 
@@ -629,7 +630,7 @@ def delete(
     if (object_id := _present_id(handle)) is None:
         return
     try:
-        handle.concoord_connection().client.call(Delete(object_id, bool(force)))
+        handle.concoord_connection().client.call(Delete(object_id, bool(force), site=own_site()))
     except NoSuchObject:
         if not handle.concoord_info().key_text:  # Otherwise the key's object has gone meanwhile.
             raise
@@ -642,7 +643,7 @@ def _delete_shards(family: ObjectInfo, own: str, *, force: bool) -> None:
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
             connection, info = ask(name, Lookup(family.name or ""))
             if info.ensembles == family.ensembles and (is_trial or keeps_name or info.is_closed):
-                connection.client.call(Delete(info.object_id, force, is_trial, keeps_name))
+                connection.client.call(Delete(info.object_id, force, is_trial, keeps_name, own_site()))
 
     what = f"delete() of {family.name!r}"
     in_each(f"{what} has changed nothing: its check", family.ensembles, functools.partial(send, is_trial=True))
@@ -672,7 +673,7 @@ def resume(
         return handle
     if discard_calls and (count := client.call(DiscardCalls(object_id))):
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
-    client.call(Resume(object_id))
+    client.call(Resume(object_id, own_site()))
     return handle
 
 

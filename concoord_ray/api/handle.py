@@ -32,7 +32,7 @@ from concoord_ray.caller.object_refs import start_for_ref
 from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client import calls
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.calls import GIVES_BACK, PARKS, TAKES, PendingCall, current_owner, sent_arguments
+from concoord_ray.client.calls import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.context_managers import MakeCall, ObjectManager, checked_timeout
 from concoord_ray.client.current_grant import before_acquire, current_block, running_blocks
@@ -201,7 +201,7 @@ class Method(Generic[P, R]):
         owner = current_owner()
         if self._flags & TAKES:  # Here, and not in the task that awaits the call.
             before_acquire(self._handle.concoord_connection().client, self._handle.concoord_info(), owner)
-        return self._aio(args, kwargs, owner, calling_line() if self._flags & PARKS else None)
+        return self._aio(args, kwargs, owner, calling_line() if self._flags & HAS_SITE else None)
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
         if args or kwargs:
@@ -556,7 +556,7 @@ class _FamilyHandle(Handle[Any]):
     @property
     def configure(self) -> Method[..., None]:
         """The method that replaces the constructor's arguments, for the objects that are created from now on."""
-        return Method(self, CONFIGURE, 0)
+        return Method(self, CONFIGURE, int(MethodFlag.AUDITED))
 
     def keys(self) -> KeyIterator:
         """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""

@@ -35,6 +35,7 @@ from concoord_ray.api.restore_sources import backup_writer, checked_source, chec
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import NO_STATE, RunInfo
 from concoord_ray.caller.ensemble_connection import check_has_members, connection_to, detach
+from concoord_ray.client.call_sites import own_site
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.gcs import Plan, Rescued, Run
 from concoord_ray.cluster.initial_snapshot import (
@@ -277,7 +278,7 @@ def restore(
         replicas = sorted(living, key=lambda replica: replica.is_leader)
         saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
     with step(progress, "Adding the object"):
-        info = client.call(_reinstatement(saved, name, to, plan))
+        info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
         client.call(Resume(info.object_id))
     return Handle(plan.name, plan.ensemble, linked(info))
 

@@ -43,6 +43,7 @@ from concoord_ray.cluster.gcs import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.callers import job_id_of
 from concoord_ray.protocol.commands import OWN, Command
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.ray_private.worker import (
@@ -52,6 +53,7 @@ from concoord_ray.ray_private.worker import (
     connection_check,
     is_forked,
     is_worker,
+    own_job,
     own_refs,
 )
 from concoord_ray.ray_private.worker import worker_id as ray_worker_id
@@ -92,7 +94,8 @@ class EnsembleConnection:
         name_callers()
         discovery = None if self._is_inherited else _OwnDiscovery(boot, worker_id, known)
         # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
-        description = f"{_program()}pid {os.getpid()} on {socket.gethostname()}"
+        job = f"job {job_id_of(own_job())}, " if own_job() else ""
+        description = f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}"
         description += cluster_label(plan) if plan.config.archive else ""
         node_id = inherited_node_id or _node_id()
         self.node_id, self._known = node_id, known

@@ -283,6 +283,8 @@ def status_as_text(status: EnsembleStatus) -> str:
     if (load := status.load).methods:
         shares = ", ".join(f"{printable(each.method)} {each.share:.0%}" for each in load.methods)
         lines.append(f"The executor was busy for {load.busy:.0%} of the last {load.period_s:.0f} s: {shares}.")
+        for what, busiest in (("object", load.objects), ("caller", load.callers)):
+            lines += [f"  {share:4.0%} {what}: {printable(it)}" for it, share in busiest if share >= busiest[0][1] / 10]
     lines += [f"Note: {printable(note)}" for note in status.notes]
     return "\n".join([headline, *lines, *map(printable, faults_of(status))])
 

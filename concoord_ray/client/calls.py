@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 #: The flags as plain ints, because every call tests them and the & of an IntFlag is slow.
 PARKS, AWAITS_LOSS, GIVES_BACK = map(int, (MethodFlag.PARKS, MethodFlag.AWAITS_LOSS, MethodFlag.GIVES_BACK))
 TAKES, _BY_RECEIPT = map(int, (MethodFlag.TAKES, MethodFlag.BY_RECEIPT))
+#: The calls that are sent with their ``CallSite``.
+HAS_SITE = int(MethodFlag.PARKS | MethodFlag.AUDITED)
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
 #: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
@@ -189,11 +191,11 @@ class PendingCall:
     ) -> None:
         """``flags`` are those of ``MethodFlag``. A call with ``GIVES_BACK`` is never cancelled or given up.
 
-        A call that may wait gets its ``CallSite`` here. ``is_blocked`` is False if this thread or task may do other
+        A call with ``HAS_SITE`` gets its site here. ``is_blocked`` is False if this thread or task may do other
         things meanwhile. ``line`` is needed only if the user's line is no longer on the stack. ``about`` is the
         called object, for the call's span.
         """
-        if flags & PARKS and type(command) is Call:
+        if flags & HAS_SITE and type(command) is Call:
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
             # The caller is free to go on if another task waits for it, as in ``asyncio.gather``.
             is_blocked = is_blocked and command.owner.partition(IN_TASK)[0] == current_owner(with_ray_task=False)

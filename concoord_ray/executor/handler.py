@@ -66,6 +66,7 @@ class RequestHandler:
         state = machine.calls.state
         replies: list[Reply | None] = []
         end = state.next_slot + len(job.values)
+        names = self._names(job.sampled) if job.sampled else None
         if job.keeps_garbage:
             gc.freeze()
             gc.disable()
@@ -81,12 +82,18 @@ class RequestHandler:
         MARKER.slot = OUTSIDE_LOG
         if job.reads and state.next_slot == end:
             for MARKER.entry, reading in enumerate(job.reads):
+                MARKER.session = reading.entry.session
                 replies.append(machine.read(reading.entry, reading.since_slot))
         if job.keeps_garbage:
             gc.freeze()
             gc.enable()
         mark(0, "")
-        return Executed(applied, replies)
+        return Executed(applied, replies, names)
+
+    def _names(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
+        calls = self.machine.calls
+        objects = {each: name for each, _ in sampled if (name := calls.named(each))}
+        return objects, {each: calls.describe(each) for _, each in sampled if each in calls.state.sessions}
 
     def _restore(self, request: Restore) -> Executed:
         data, self._pieces = ChunkedBytes(self._pieces), []

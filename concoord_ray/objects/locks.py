@@ -50,7 +50,7 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, WaitLoop
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_0_3, WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Primitive, Waiter, current
@@ -58,6 +58,7 @@ from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
+    audited,
     awaits_loss,
     gives_back,
     in_caller,
@@ -237,6 +238,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return bool(grants[0].why) or cast("bool", self._watchers.park(self))
 
     @method
+    @audited
     def force_release(self) -> bool:
         """Take the lock away from its holder, whose ``release`` raises GrantLost. Return False if it is not held."""
         if self._holder is None:
@@ -245,7 +247,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
         effects.changing()
         if effects.rules_version > RULES_0_1 and self._lingering is None:
             self._expiries = self._expiries or Expiries(self)
-            self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, _FORCED))
+            by = f", called by {current().describe_caller()}" if effects.rules_version > RULES_0_3 else ""
+            self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, _FORCED + by))
         self._end_grant(taken=True)
         self._token = effects.next_token()
         self._admit()

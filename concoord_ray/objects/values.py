@@ -26,7 +26,7 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
-from concoord_ray.runtime.methods import readonly, stores
+from concoord_ray.runtime.methods import audited, readonly, stores
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
 
@@ -417,6 +417,7 @@ class Map(Watchable[K, V], KeepsTimes):
         return True
 
     @method
+    @audited
     def clear(self) -> None:
         """Remove all items."""
         if self._history is not None:
@@ -611,6 +612,7 @@ class Set(ShippedContainer, Generic[K]):
         return self._members.size()
 
     @method
+    @audited
     def clear(self) -> None:
         """Remove all elements."""
         self._members.clear()

@@ -50,6 +50,7 @@ from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, curre
 from concoord_ray.runtime.methods import (
     Block,
     OnlyByHandle,
+    audited,
     blocking,
     by_receipt,
     gives_back,
@@ -290,6 +291,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         )
 
     @method
+    @audited
     def configure(
         self,
         *,
@@ -383,6 +385,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return item is not None
 
     @method
+    @audited
     def purge(self) -> int:
         """Remove all items that are ready or delayed, and return how many. Deliveries and dead letters stay.
 

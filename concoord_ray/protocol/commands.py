@@ -191,6 +191,8 @@ class MethodFlag(IntFlag):
     UNDOABLE = 512
     #: Needs only the receipt of a ``Delivery`` among its arguments, and only the ids of dead letters.
     BY_RECEIPT = 1024
+    #: Leaves a line in the leader's log, which names the call's site.
+    AUDITED = 2048
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -405,6 +407,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     spares: dict[bytes, bytes] = {}
     #: Identifies a forced upgrade of a family in several ensembles, so that its repeat skips the shards it has reached.
     upgrade_id: bytes = b""
+    #: For the leader's log, as in the other commands that ``state_machine.audit`` knows.
+    site: CallSite | None = None
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):
@@ -417,6 +421,7 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     is_trial: bool = False
     #: Whether only to delete the objects of a family's keys, and to set ``ObjectInfo.is_closed``.
     keeps_name: bool = False
+    site: CallSite | None = None
 
 
 class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -445,7 +450,7 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     args: bytes
     values: tuple[bytes, ...] = ()
     key: CallKey | None = None
-    #: Set if the call may wait.
+    #: Set if the call may wait, or is audited.
     site: CallSite | None = None
     #: The keys whose objects the call needs. If ``object_id`` is a family, the first of them is called. The handles of
     #: the others are in the arguments.
@@ -596,6 +601,7 @@ class EndSession(_Command, frozen=True, array_like=True, tag=16):
 
     session: int
     limit: int
+    site: CallSite | None = None
 
 
 class HandleRef(NamedTuple):
@@ -650,6 +656,7 @@ class Resume(_Command, frozen=True, array_like=True, tag=19):
     """End the quarantine of an object, and of those quarantined with it. No effect if it is not quarantined."""
 
     object_id: int
+    site: CallSite | None = None
 
 
 class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
@@ -671,6 +678,7 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     group: bytes
     #: The clocks of that state if it is another ensemble's. The copy's deadlines are then moved to this one's clocks.
     clocks: Clocks | None = None
+    site: CallSite | None = None
 
 
 Command = Union[

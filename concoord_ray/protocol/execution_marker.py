@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord
 
-#: Step, slot, entry, object, method and kind. The last byte, which each mark clears, is set by ``Marker.collecting``.
-_LAYOUT = struct.Struct("=4q126sBx")
+#: Step, slot, entry, object, method, kind and session. ``Marker.collecting`` sets the last byte; a mark clears it.
+_LAYOUT = struct.Struct("=4q126sBqx")
 SIZE_BYTES = _LAYOUT.size
 _pack_into = _LAYOUT.pack_into
 _CAUSE_CHARACTERS = 1000
@@ -34,6 +34,8 @@ class Position(NamedTuple):
     kind: FaultKind
     #: Whether the garbage collector has interrupted that code.
     is_collecting: bool
+    #: The session whose entry or read is being executed; 0 if there is none.
+    session: int = 0
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> FaultRecord:
         """Return a fault record that blames this code."""
@@ -42,19 +44,21 @@ class Position(NamedTuple):
 
 
 class Marker:
-    """Records in ``memory`` which user code is running. The executor keeps ``slot`` and ``entry`` up to date."""
+    """Records in ``memory`` which user code is running. The executor keeps its other attributes up to date."""
 
-    __slots__ = ("_blamed", "_step", "entry", "memory", "slot")
+    __slots__ = ("_blamed", "_step", "entry", "memory", "session", "slot")
 
     def __init__(self) -> None:
         self.memory: Any = bytearray(SIZE_BYTES)
         self.slot, self.entry = OUTSIDE_LOG, BEFORE_ENTRIES
-        self._step = self._blamed = 0
+        self.session = self._step = self._blamed = 0
 
     def mark(self, object_id: int, method: str, kind: FaultKind = FaultKind.OTHER) -> None:
         """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
         self._step = step = self._step + 1
-        _pack_into(self.memory, 0, step, self.slot, self.entry, self._blamed or object_id, method.encode(), kind)
+        _pack_into(
+            self.memory, 0, step, self.slot, self.entry, self._blamed or object_id, method.encode(), kind, self.session
+        )
 
     @contextmanager
     def blaming(self, object_id: int) -> Iterator[None]:
@@ -76,9 +80,9 @@ class Marker:
 
 def position_in(memory: Any) -> Position:
     """Decode the memory of a ``Marker``, which says what user code was started last."""
-    step, slot, entry, object_id, method, kind = _LAYOUT.unpack_from(memory)
+    step, slot, entry, object_id, method, kind, session = _LAYOUT.unpack_from(memory)
     name, is_collecting = method.rstrip(b"\0").decode(errors="ignore"), bool(memory[SIZE_BYTES - 1])
-    return Position(step, slot, entry, object_id, name, FaultKind(kind), is_collecting)
+    return Position(step, slot, entry, object_id, name, FaultKind(kind), is_collecting, session)
 
 
 #: This process's marker.

@@ -31,6 +31,8 @@ class Execute(_JobMessage, tag=1):
     keeps_garbage: bool = False
     #: The leader's digests of the replies in these slots, by slot, as far as later slots have brought them already.
     replied: dict[int, ReplyDigests] = {}
+    #: The object ids and sessions that the slow log has seen since the last job, and wants described.
+    sampled: list[tuple[int, int]] = []
 
 
 class Executed(_JobMessage, tag=2):
@@ -39,6 +41,8 @@ class Executed(_JobMessage, tag=2):
     applied: Applied | None
     #: One for each read that ran; None if it has to run again later.
     replies: list[Reply | None]
+    #: For ``Execute.sampled``: the descriptions of the objects by id, and of the sessions by number, if they exist.
+    names: tuple[dict[int, str], dict[int, str]] | None = None
 
 
 class Fork(_JobMessage, tag=3):

@@ -125,6 +125,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     differing: list[FaultRecord] = []
     #: For the next ``Batch.horizon_ns``.
     horizon_ns: int | None = None
+    #: For the leader's log: the session and seq of each deletion, upgrade and the like, and who has done what.
+    audited: list[tuple[int, int, str]] = []
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
@@ -154,3 +156,6 @@ class ExecutorLoad(msgspec.Struct, frozen=True):
     busy: float = 0.0
     #: The methods that took most of the period, the largest share first: at most five, each with 1 % or more.
     methods: tuple[MethodTime, ...] = ()
+    #: The five objects and the five processes whose calls took most of the period, as (description, share).
+    objects: tuple[tuple[str, float], ...] = ()
+    callers: tuple[tuple[str, float], ...] = ()

@@ -54,6 +54,7 @@ ADDITIONS: dict[str, Addition] = {
     "Create.addition": Addition("0.4.0", ""),
     "Call.addition": Addition("0.4.0", ""),
     "Create.creator": Addition("0.4.0", ""),
+    **{f"{each}.site": Addition("0.4.0", "") for each in ("Delete", "EndSession", "Reinstate", "Resume", "Upgrade")},
     "DescribeObject.object_id": Addition("0.4.0", "Inspecting an object by its id"),
     "ListObjects.details": Addition("0.4.0", "'concoord ls --all'"),
 }

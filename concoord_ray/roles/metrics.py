@@ -90,6 +90,7 @@ class EventKind(str, enum.Enum):
     TIMER_ERROR = "timer error"
     SLOW_METHOD = "slow method"
     CLOCK_JUMP = "clock jump"
+    AUDIT = "audit"
 
 
 event_logger = logging.getLogger("concoord_ray.events")

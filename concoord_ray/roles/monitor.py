@@ -31,6 +31,8 @@ logger = logging.getLogger(__name__)
 _NAMED_COMMANDS = 8
 #: The status names at most this many jumps of the clock, each for this long.
 _NOTED_JUMPS, _JUMP_NOTED_S = 4, 24 * 3600.0
+#: A follower keeps this many of the latest lines of ``Applied.audited``.
+_KEPT_LINES = 1000
 _OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
 _decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
@@ -61,6 +63,9 @@ class ReplicaMonitor:
         self._has_kept_time = False
         #: The last jumps of wall time: when each was noticed, by the monotonic clock, and its description.
         self._jumps: tuple[tuple[float, str], ...] = ()
+        #: The lines of ``Applied.audited`` that an earlier leader was to log, by session and seq. If this replica has
+        #: to answer such a call, that leader may have died too soon.
+        self._unlogged: dict[tuple[int, int], str] = {}
 
     @property
     def clock_jumps(self) -> tuple[str, ...]:
@@ -72,6 +77,8 @@ class ReplicaMonitor:
         for _, message in messages:
             if type(message) is Reply:
                 self._replies[message.outcome] += 1
+                if self._unlogged and (line := self._unlogged.pop((message.session, message.seq), None)):
+                    log_event(EventKind.AUDIT, self._boot.name, line)
                 if message.outcome is REFUSED:
                     self._meter.counts[metrics.REFUSALS, _decode_refusal(message.payload).error] += 1
             elif type(message) is Busy:
@@ -84,7 +91,10 @@ class ReplicaMonitor:
         self._waiters = applied.waiters
         is_stamped, self._time_ns = applied.time_ns > self._time_ns, applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
-        if not self._leads or applied.next_slot <= service.replica.leader.adopted_below:
+        is_own = self._leads and applied.next_slot > service.replica.leader.adopted_below
+        if applied.audited:
+            self._audited(applied, is_own=is_own)
+        if not is_own:
             if is_stamped:
                 self._offset_ns = applied.wall_ns - applied.time_ns
             return
@@ -180,6 +190,16 @@ class ReplicaMonitor:
             text += ", again" if last == replica.me else f", after replica {last.index}"
         self._meter.counts[metrics.ELECTIONS, ""] += 1
         log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
+
+    def _audited(self, applied: Applied, *, is_own: bool) -> None:
+        for session, seq, text in applied.audited:
+            line = f"{text}, on {time_text(applied.wall_ns)}"
+            if is_own:
+                log_event(EventKind.AUDIT, self._boot.name, line)
+            else:
+                self._unlogged[session, seq] = line
+                if len(self._unlogged) > _KEPT_LINES:
+                    del self._unlogged[next(iter(self._unlogged))]
 
     def _timers_raised(self, applied: Applied) -> None:
         self._meter.counts[metrics.TIMER_ERRORS, ""] += applied.timer_errors

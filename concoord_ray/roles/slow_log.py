@@ -1,4 +1,4 @@
-"""The slow log: how busy a replica's executor is, and which methods take its time.
+"""The slow log: how busy a replica's executor is, and which methods, objects and callers take its time.
 
 An ensemble executes one call at a time, so a slow method delays the calls of all objects. Calls are not timed, because
 that would slow down each of them. Instead the supervisor reads the executor's marker at every tick, as a sampling
@@ -7,7 +7,8 @@ profiler does. So times are exact to about one tick.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import ChainMap, defaultdict, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from concoord_ray.protocol.commands import FaultKind
@@ -17,7 +18,7 @@ from concoord_ray.protocol.executor_results import ExecutorLoad, MethodTime
 #: The log covers the last ``_PERIODS`` periods, of which the newest is not yet complete.
 _PERIOD_S = 5.0
 _PERIODS = 6
-#: ``load`` lists at most so many methods, each with at least this share of the time.
+#: ``load`` lists at most so many methods, objects and callers. A method must have at least this share of the time.
 _LISTED = 5
 _LEAST_SHARE = 0.01
 #: A method is reported once its slow calls add up to this time. A busy node makes any single call slow now and then.
@@ -42,6 +43,10 @@ class _Period:
     slow_s: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     longest_s: dict[str, float] = field(default_factory=dict)
     reported: set[str] = field(default_factory=set)
+    #: The times by object id and session, and the descriptions that the executor has given of these meanwhile.
+    calls_s: defaultdict[tuple[int, int], float] = field(default_factory=lambda: defaultdict(float))
+    objects: dict[int, str] = field(default_factory=dict)
+    sessions: dict[int, str] = field(default_factory=dict)
 
 
 class SlowLog:
@@ -58,6 +63,8 @@ class SlowLog:
         #: How much of the running call is counted in ``slow_s``.
         self._counted_s = 0.0
         self._lines: deque[str] = deque(maxlen=_LISTED)
+        #: The object ids and sessions of the samples since the last ``take_sampled``.
+        self._sampled: dict[tuple[int, int], None] = {}
 
     def sample(self, at: Position | None, running_s: float, passed_s: float) -> None:
         """Record what the executor is running at one tick.
@@ -77,6 +84,8 @@ class SlowLog:
             period.busy_s += passed_s
         if at is not None and at.object_id:
             period.times_s[_name_of(at)] += passed_s
+            period.calls_s[at.object_id, at.session] += passed_s
+            self._sampled[at.object_id, at.session] = None
             # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
             if running_s and running_s + passed_s >= self._slow_method_s:
                 self._add_slow(at, running_s + passed_s)
@@ -87,21 +96,34 @@ class SlowLog:
         """Return and clear the new warnings about slow methods. Each method gets at most one in about half a minute."""
         return [self._lines.popleft() for _ in range(len(self._lines))]
 
+    def take_sampled(self) -> list[tuple[int, int]]:
+        """Return and clear the object ids and sessions of the latest samples. Only the executor knows their names."""
+        return [self._sampled.popitem()[0] for _ in range(len(self._sampled))] if self._sampled else []
+
+    def learn_names(self, objects: dict[int, str], sessions: dict[int, str]) -> None:
+        """Record the descriptions of objects and sessions that were sampled."""
+        self._periods[-1].objects |= objects
+        self._periods[-1].sessions |= {number: f"session {number} ({text})" for number, text in sessions.items()}
+
     def load(self) -> ExecutorLoad:
-        """Return how busy the executor has been lately, and the methods that have taken most of its time."""
+        """Return how busy the executor has been lately, and what has taken most of its time."""
         length_s = sum(period.length_s for period in self._periods)
         if not length_s:
             return ExecutorLoad()
-        times_s: defaultdict[str, float] = defaultdict(float)
-        for period in self._periods:
-            for method, time_s in period.times_s.items():
-                times_s[method] += time_s
-        methods = tuple(
-            MethodTime(method, time_s / length_s, self._longest_s(method))
-            for method, time_s in sorted(times_s.items(), key=lambda each: -each[1])[:_LISTED]
-            if time_s >= _LEAST_SHARE * length_s
+        periods = self._periods
+        calls_s = [each for period in periods for each in period.calls_s.items()]
+        objects, sessions = (
+            ChainMap(*(each.objects for each in periods)),
+            ChainMap(*(each.sessions for each in periods)),
         )
-        return ExecutorLoad(length_s, sum(period.busy_s for period in self._periods) / length_s, methods)
+        methods = _largest((each for period in periods for each in period.times_s.items()), length_s)
+        return ExecutorLoad(
+            length_s,
+            sum(period.busy_s for period in periods) / length_s,
+            tuple(MethodTime(name, share, self._longest_s(name)) for name, share in methods if share >= _LEAST_SHARE),
+            _largest(((objects.get(it, f"object {it}"), time_s) for (it, _), time_s in calls_s), length_s),
+            _largest(((sessions.get(it, f"session {it}"), time_s) for (_, it), time_s in calls_s if it), length_s),
+        )
 
     def _add_slow(self, at: Position, duration_s: float) -> None:
         period, method = self._periods[-1], _name_of(at)
@@ -119,6 +141,14 @@ class SlowLog:
 
     def _longest_s(self, method: str) -> float:
         return max(period.longest_s.get(method, 0.0) for period in self._periods)
+
+
+def _largest(times_s: Iterable[tuple[str, float]], length_s: float) -> tuple[tuple[str, float], ...]:
+    """Add up times by name, and return the largest sums as shares of ``length_s``."""
+    shares: defaultdict[str, float] = defaultdict(float)
+    for name, time_s in times_s:
+        shares[name] += time_s / length_s
+    return tuple(sorted(shares.items(), key=lambda each: -each[1])[:_LISTED])
 
 
 def _name_of(at: Position) -> str:

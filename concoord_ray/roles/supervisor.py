@@ -444,7 +444,9 @@ class Supervisor:
         reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
         slots = range(self._next_slot, self._next_slot + len(values))
         replied = {slot: self._replied[slot] for slot in slots if slot in self._replied} if self._replied else {}
-        return Execute(values, self._fault_records, reads, self._keeps_garbage, replied) if values or reads else None
+        if not (values or reads):
+            return None
+        return Execute(values, self._fault_records, reads, self._keeps_garbage, replied, self.slow_log.take_sampled())
 
     def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
@@ -474,6 +476,8 @@ class Supervisor:
             self._failed(fault)
             return
         self._pending = self._restoring = None
+        if response.names is not None:
+            self.slow_log.learn_names(*response.names)
         if applied is not None:
             self._next_slot = applied.next_slot
             if not is_replay:

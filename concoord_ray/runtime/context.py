@@ -98,6 +98,11 @@ class CallContext:
             raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
         self._owner = Owner(self.session, self._caller, name, self._site, self._block)
 
+    def describe_caller(self) -> str:
+        """Return the caller's session and process, and its line if that is known."""
+        line = f" at {self._site.file}:{self._site.line}" if self._site is not None and self._site.file else ""
+        return f"session {self.session} ({self.effects.describe(self.session)}){line}" if self.session else "a timer"
+
     def begin_user_code(self, stage: str = "running") -> None:
         """Start new random values for what runs next, such as a method after its arguments were unpickled.
 
@@ -531,6 +536,12 @@ class Effects(Protocol):
     def released(self, since_ns: int) -> None:
         """Record for the metrics that a grant was released. ``since_ns`` is the ensemble time when it was granted."""
 
+    def audit(self, call: CallContext, action: str) -> None:
+        """Have the leader log that a call has done this, such as "clear of Map, object 7"."""
+
+    def named(self, object_id: int) -> str:
+        """Return the class, id and name of an object; empty if there is no such object."""
+
     def describe(self, session: int) -> str:
         """Return the description of a session's process."""
 
@@ -595,7 +606,7 @@ class ReadOnlyEffects(Effects):
     alarm = _refusal("set an alarm")
     turn_off = _refusal("cancel a timer")
     parked = _refusal("block")
-    settings_changed = has_idle_ttl = _refusal("change its object")
+    settings_changed = has_idle_ttl = audit = _refusal("change its object")
     waits = answer = _refusal("wake a waiting call")
     granted = _refusal("be granted anything")
     holds = _refusal("hold anything")
@@ -606,7 +617,7 @@ class ReadOnlyEffects(Effects):
     )
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
-    id_of, copy, key_text = map(_passed_on, ("id_of", "copy", "key_text"))
+    id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
         self._effects = effects

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property, partial, partialmethod
+from functools import cached_property, partial, partialmethod, wraps
 from types import CoroutineType, FunctionType, MethodType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from concoord_ray.errors import ConfigurationError, IdempotencyError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo, Shape
 from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import read_signature
 
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -25,6 +26,7 @@ _GIVES_BACK = "__concoord_gives_back__"
 _TAKES = "__concoord_takes__"
 _UNDOABLE = "__concoord_undoable__"
 _BY_RECEIPT = "__concoord_by_receipt__"
+_AUDITED = "__concoord_audited__"
 _STORES = "__concoord_stores__"
 _FLAGS = {
     _READONLY: MethodFlag.READONLY,
@@ -36,6 +38,7 @@ _FLAGS = {
     _TAKES: MethodFlag.TAKES,
     _UNDOABLE: MethodFlag.UNDOABLE,
     _BY_RECEIPT: MethodFlag.BY_RECEIPT,
+    _AUDITED: MethodFlag.AUDITED,
 }
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
@@ -213,6 +216,25 @@ def by_receipt(method: _F) -> _F:
     """
     setattr(method, _BY_RECEIPT, True)
     return method
+
+
+def audited(method: _F) -> _F:
+    """Mark a method, such as ``clear``, that leaves a line in the leader's log, unless it raises or returns False.
+
+    That is only for a replicated object. The same call of an attribute inside a user's object is that object's affair.
+    """
+
+    @wraps(method)
+    def and_audit(self: object, /, *args: Any, **kwargs: Any) -> Any:
+        result = method(self, *args, **kwargs)
+        if result is not False and (call := executing()) is not None:
+            effects = call.effects
+            if effects.is_object(object_id := effects.id_of(call.object_id, self), self):
+                effects.audit(call, f"{method.__name__} of {effects.named(object_id)}")
+        return result
+
+    setattr(and_audit, _AUDITED, True)
+    return cast("_F", and_audit)
 
 
 def in_caller(how: InCaller) -> Callable[[_F], _F]:

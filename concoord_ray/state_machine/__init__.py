@@ -3,6 +3,7 @@
 Each module imports only from those below it:
 
 - ``state_machine``: executes slots, and passes each command to its handler.
+- ``audit``: describes deletions, upgrades and the like for the leader's log.
 - ``reads``: answers reads, which do not enter the log.
 - ``idempotent_calls``: executes a call with an idempotency key once.
 - ``families``: creates the objects for the keys that a command needs.

@@ -779,6 +779,16 @@ class Calls(TableEffects):
         self.applied.held_s.append((self.state.time_ns - since_ns) / 1e9)
 
     @override
+    def audit(self, call: CallContext, action: str) -> None:
+        if call.session:  # Else it is a timer's callback.
+            self.applied.audited.append((call.session, call.seq, f"{action}, by {call.describe_caller()}"))
+
+    @override
+    def named(self, object_id: int) -> str:
+        info = self.state.objects.info(object_id)
+        return "" if info is None else named(info)
+
+    @override
     def describe(self, session: int) -> str:
         known = self.state.sessions.get(session)
         return "a process that has ended" if known is None else known.description

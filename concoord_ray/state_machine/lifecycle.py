@@ -51,6 +51,8 @@ from concoord_ray.state_machine.tables.upgrade import is_needed
 _COMPARED_KEYS = 256
 #: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
 _ACKNOWLEDGED_NS = 1_000_000_000
+#: ``FaultRecord.method`` of a copy that waits for its ``Resume``.
+RESTORING = "restore()"
 
 
 class Lifecycle:
@@ -143,7 +145,7 @@ class Lifecycle:
                 state.keepers.begin_unkept(record.info.object_id)
         cause = "has copied it from an earlier state, and it is not loaded yet"
         object_ids = tuple(record.info.object_id for record in by_name.values())
-        self._quarantines.begin(FaultRecord(object_ids, "restore()", cause, kind=FaultKind.UNPICKLING))
+        self._quarantines.begin(FaultRecord(object_ids, RESTORING, cause, kind=FaultKind.UNPICKLING))
         return value(copy.info)
 
     def delete(self, command: Delete) -> Answer:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import sys
 import zlib
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -78,6 +79,7 @@ from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffec
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.state_machine.calls import Calls, as_reply
 from concoord_ray.state_machine.families import Families
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
@@ -148,6 +150,7 @@ class StateMachine:
             Resize: self._resize,
             Flush: self._flush,
         }
+        self._handlers |= {kind: partial(execute_audited, calls, self._handlers[kind]) for kind in AUDITED_COMMANDS}
 
     @property
     def state(self) -> ReplicatedState:
@@ -202,7 +205,7 @@ class StateMachine:
         state, marker = calls.state, calls.marker
         if slot != state.next_slot:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
-        marker.slot, marker.entry = slot, BEFORE_ENTRIES
+        marker.slot, marker.entry, marker.session = slot, BEFORE_ENTRIES, 0
         calls.draws, self._crowded = {}, batch.crowded
         if batch.last_token > state.last_token:
             # A new generation, or a fault record has skipped calls that drew tokens.
@@ -323,6 +326,7 @@ class StateMachine:
         calls = self.calls
         state = calls.state
         session = state.sessions.get(entry.session)
+        calls.marker.session = entry.session
         if session is not None:
             session.last_slot = state.next_slot
             if entry.acks and calls.acknowledge(session, entry.acks):

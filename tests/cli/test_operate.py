@@ -29,6 +29,7 @@ from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address
 from concoord_ray.protocol.commands import About, MethodFlag, ObjectInfo, Quarantine
+from concoord_ray.protocol.executor_results import ExecutorLoad, MethodTime
 from concoord_ray.protocol.reports import (
     Deadlock,
     Holder,
@@ -140,6 +141,12 @@ def test_the_status_names_nodes_that_cannot_scale_down_and_is_still_ready() -> N
     assert "Note: members keep node a from scaling down." in status_as_text(status).splitlines()
     plain = status_as_plain(status)
     assert (plain["is_ready"], plain["stays_on_head"], plain["nodes_kept_alive"]) == (True, False, ("a",))
+
+
+def test_the_status_names_the_busiest_objects_and_callers() -> None:
+    load = ExecutorLoad(28.0, 0.9, (MethodTime("Map.set", 0.8, 0.0),), (("the map", 0.8),), (("flood.py", 0.75),))
+    lines = status_as_text(dataclasses.replace(STATUS, load=load)).splitlines()
+    assert {"   80% object: the map", "   75% caller: flood.py"} <= set(lines)
 
 
 def test_the_columns_are_aligned() -> None:

@@ -71,6 +71,8 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     until(lambda: not here.client.call(calling(lock, "locked")))
     leader = leader_of(here)
     assert leader.messenger.own_report().load.methods[0].method == "Slow.wait_for_file"
+    load = leader.messenger.own_report().load
+    assert (load.objects[0][0], load.callers[0][0]) == (f"Slow, object {slow}", "session 1 (a test)")
     assert leader.measure().counts[metrics.BUSY, ""] >= 1.0
 
 

@@ -16,7 +16,8 @@ from concoord_ray.runtime.methods import method_flags
 @pytest.mark.parametrize(
     ("flags", "of_counter", "of_semaphore", "of_lock"),
     [
-        (MethodFlag.PLAIN, "increment decrement", "extend resize", "extend extend_all force_release"),
+        (MethodFlag.PLAIN, "increment decrement", "extend resize", "extend extend_all"),
+        (MethodFlag.AUDITED, "", "", "force_release"),
         (MethodFlag.READONLY, "getvalue", "value locked describe inspect", "locked inspect"),
         (MethodFlag.PARKS | MethodFlag.TAKES, "", "acquire", "acquire acquire_fenced acquire_all"),
         (MethodFlag.GIVES_BACK, "", "release", "release release_all"),

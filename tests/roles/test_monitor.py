@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from concoord_ray.objects import Lock, RWLock, Semaphore
+from concoord_ray.objects import Lock, Map, RWLock, Semaphore
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Outcome, Quarantine, Refusal, Resize, encode_message
 from concoord_ray.protocol.executor_results import Applied
@@ -35,6 +35,7 @@ class Monitored(Cluster):
             monitor.watch(node.service.replica, self.quarantined)
             monitor.executed(node.service, applied, now_s)
             original(applied, now_s)
+            monitor.sent(node.service.to_clients)
 
         node.service.executed = executed  # type: ignore[method-assign]
         return monitor
@@ -112,6 +113,21 @@ def test_a_quarantine_is_one_line_that_the_next_leader_does_not_repeat(caplog: p
         "quarantine: Bank 'bank' is quarantined: pay has crashed its process."
     ]
     assert cluster.meter().gauges[metrics.QUARANTINED, ""] == 1
+
+
+@pytest.mark.parametrize("leader_dies", ["before", "after"])
+def test_a_clear_is_one_line_whenever_the_leader_dies(caplog: pytest.LogCaptureFixture, leader_dies: str) -> None:
+    cluster = Monitored()
+    client = cluster.client()
+    items = client.create(Map)
+    cluster.leader.is_stuck = leader_dies == "before"
+    seq = client.submit(calling(items, "clear"))
+    cluster.run(0.2)
+    cluster.kill(0)
+    cluster.run(1.0)
+    assert client.result(seq) is None
+    (line,) = [line for line in warnings(caplog) if line.startswith("audit")]
+    assert line.startswith("audit: clear of Map, object 1, by session 1 (a test), on 1970-01-01T00:01:41")
 
 
 @pytest.mark.parametrize(("cls", "suffix"), [(Lock, ""), (Semaphore, ""), (RWLock, "_write")])

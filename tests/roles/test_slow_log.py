@@ -53,3 +53,15 @@ def test_the_load_has_the_shares_of_the_methods_and_forgets_them() -> None:
     assert log.in_the_way == "Model.predict"
     run(log, "", 31.0)
     assert (log.load().busy, log.load().methods, log.in_the_way) == (0, (), "")
+
+
+def test_the_load_names_the_busiest_objects_and_callers_as_far_as_the_executor_has_described_them() -> None:
+    log = SlowLog(0.1)
+    for object_id, session, ticks in ((7, 1, 200), (8, 1, 100), (7, 2, 150), (8, 0, 50)):
+        for _ in range(ticks):
+            log.sample(Position(1, 1, 0, object_id, "Map.set", FaultKind.OTHER, False, session), 0.0, TICK_S)
+    assert (sorted(log.take_sampled()), log.take_sampled()) == ([(7, 1), (7, 2), (8, 0), (8, 1)], [])
+    log.learn_names({7: "the map"}, {1: "flood.py"})
+    load = log.load()
+    assert dict(load.objects) == pytest.approx({"the map": 0.7, "object 8": 0.3})
+    assert dict(load.callers) == pytest.approx({"session 1 (flood.py)": 0.6, "session 2": 0.3})

@@ -456,6 +456,7 @@ class ObjectTable:
         keyed = self.with_keyed(command.object_id)
         blueprint.replace(family.instance, [each.info.key_text for each in keyed if each is not family])
         family.instance, family.info = blueprint, msgspec.structs.replace(family.info, given=given)
+        context.effects.audit(context, f"configure of {context.effects.named(command.object_id)}")
 
     def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
         """See ``Effects.key_text``. A read or a guard reaches the groups of its arguments without joining them."""
