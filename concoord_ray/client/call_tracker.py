@@ -26,6 +26,7 @@ import enum
 import logging
 import secrets
 import time
+from collections import deque
 from collections.abc import Callable
 from datetime import datetime, timezone
 
@@ -109,6 +110,8 @@ _GIVE_UP_AT = 0.9
 #: that share of ``cancel_timeout_s``. Counting checks instead of seconds leaves out any time in which this process does
 #: not run, or another thread holds the GIL.
 _WAIT_CHECKS = 5
+#: The most ``EndWait`` commands in flight. A burst of timeouts is late by design, and must not cause one of commands.
+_MOST_END_WAITS = 500
 
 NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
 _EXPIRED = (
@@ -224,6 +227,7 @@ class CallTracker(LeaderClient):
         #: Until then no call that is late is given up, so that the first leader after a hand-over can answer it.
         self._patient_until_s = 0.0
         self._retry_at_s = 0.0
+        self._end_waits: deque[PendingCall] = deque(maxlen=_MOST_END_WAITS)
 
     # Steps that callers hand to the loop.
 
@@ -608,18 +612,24 @@ class CallTracker(LeaderClient):
 
         The checks stop once ``end_wait`` is executed, since the call may then wait for something else, as
         ``Condition.wait`` does for its lock. The count restarts as long as the leader is still answering earlier calls
-        of this process, and reports no slow method (``RequestSender.is_catching_up``), and during a hand-over.
+        of this process, and reports no slow method (``RequestSender.is_catching_up``), and during a hand-over. While
+        too many ``EndWait`` commands are in flight to send another, any reply restarts it.
         """
         if end_wait is not None and end_wait.state is DONE:
             return
         entry = (end_wait or call).entry
         since_s = time.monotonic() - self._check_interval_s
-        if self.is_handing_over() or (entry is not None and self.requests.is_catching_up(entry.seq, since_s)):
+        sent = self._end_waits
+        is_held = end_wait is None and len(sent) == sent.maxlen and sent[0].state is not DONE
+        is_served = self.is_handing_over() or (is_held and self.requests.replied_at_s >= since_s)
+        if is_served or (entry is not None and self.requests.is_catching_up(entry.seq, since_s)):
             checks = 1
         elif checks == _WAIT_CHECKS:
             self._give_up(call)
-        elif end_wait is None and entry is not None:
+        elif end_wait is None and entry is not None and not is_held:
             end_wait = self._send_own(EndWait(entry.seq), entry.session)
+            if end_wait is not None:
+                sent.append(end_wait)
         self._watch_wait(call, self._check_interval_s, checks, end_wait)
 
     def _give_up(self, call: PendingCall) -> None:

@@ -316,7 +316,7 @@ class RequestSender:
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
         #: The time of the last reply to a command, and that command's seq.
-        self._replied_at_s, self._replied_seq = -math.inf, 0
+        self.replied_at_s, self._replied_seq = -math.inf, 0
         #: The slow method that each replica has last reported, by its index.
         self._in_the_way: dict[int | None, str] = {}
         self._config = config
@@ -393,7 +393,7 @@ class RequestSender:
         That is so if the last reply arrived at ``since_s`` or later and was for a lower seq, and the leader reports no
         slow method.
         """
-        return self._replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
+        return self.replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
 
     def forget(self, session: int, seq: int) -> None:
         """Drop a request whose reply nobody waits for any more."""
@@ -417,7 +417,7 @@ class RequestSender:
             self.endings.append(reply)
             self._busy_since_s = None
             if reply.seq > 0 and reply.session:
-                self._replied_at_s, self._replied_seq = now_s, reply.seq
+                self.replied_at_s, self._replied_seq = now_s, reply.seq
             if self._waiting:
                 self._send_waiting(1)
 

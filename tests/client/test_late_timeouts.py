@@ -113,3 +113,16 @@ def test_a_call_is_not_given_up_while_its_end_is_behind_a_later_burst(caller: Ca
     caller.answer(end_wait)
     caller.run(10)
     assert call.ending is None
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_many_late_timeouts_cause_few_commands(sent: Sent, monkeypatch: pytest.MonkeyPatch, is_answered: bool) -> None:
+    monkeypatch.setattr(call_tracker, "_MOST_END_WAITS", 2)
+    caller = Caller(sent, monkeypatch)
+    _, _, *rest = (caller.tries() for _ in range(50))
+    if is_answered:
+        caller.answer_slowly(rest[:0:-1])
+    else:
+        caller.run(3)
+    assert [command for _, command in caller.commands() if type(command) is EndWait] == [EndWait(1), EndWait(2)]
+    assert (rest[0].ending is None) is is_answered
