@@ -16,7 +16,7 @@ from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Quarantine
-from concoord_ray.protocol.executor_results import ExecutorLoad
+from concoord_ray.protocol.executor_results import ExecutorLoad, Sizes
 from concoord_ray.protocol.reports import with_defaults_for_old_pickles
 from concoord_ray.ray_private.self_test import untested_release
 from concoord_ray.roles.limits import limit_warnings
@@ -110,6 +110,8 @@ class EnsembleStatus:
     #: Those of the ``warnings`` that are about a limit that is 80 % used, or a certificate in the last tenth of its
     #: life. They do not affect ``is_ready``: a readiness probe that failed for them would itself cause an outage.
     near_limits: tuple[str, ...] = ()
+    #: The largest objects and families, as of the last snapshot. Empty in a guest's status.
+    sizes: Sizes = Sizes()  # noqa: RUF009  # It is frozen.
 
     @property
     def is_ready(self) -> bool:
@@ -298,6 +300,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         ),
         load=load,
         near_limits=near_limits,
+        sizes=max((each.sizes for each in reports.values()), key=lambda each: each.at_s, default=Sizes()),
         archive_lag_s=None if archive is None else archive.lag_s,
         release=None if furthest is None else furthest.release,
         callers={} if furthest is None else furthest.callers,

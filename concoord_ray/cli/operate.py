@@ -38,6 +38,7 @@ from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.logs import printable
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.executor_results import Sizes
 from concoord_ray.protocol.reports import (
     MOST_BYTES,
     Deadlock,
@@ -361,17 +362,31 @@ def _add_ls(add: AddCommand) -> None:
     parser.add_argument(
         "--all", action="store_true", help="list every object, also without a name: its id, class, age, job and line"
     )
+    parser.add_argument("--sizes", action="store_true", help="list the largest objects and families")
     add_options(parser)
 
 
 def _ls(options: argparse.Namespace) -> int:
     """Print the names of the ensembles, or of the objects of one."""
     connect(options.address)
-    if options.all:
+    if options.sizes:
+        show(options, lambda: ensemble.status(options.name).sizes, sizes_as_text)
+    elif options.all:
         show(options, partial(ensemble.list_details, options.name), details_as_text)
     else:
         show(options, partial(_names, options.name), _names_as_text, list)
     return 0
+
+
+def sizes_as_text(sizes: Sizes) -> str:
+    """Return a table of the largest objects and families."""
+    if not sizes.largest:
+        return "No sizes are known. They come with the first snapshot, and only in the cluster that runs the members."
+    rows = [("SIZE", "NAME", "CLASS", "OBJECTS")]
+    for each in sizes.largest:
+        name = each.name or (f"#{each.object_id}" if each.object_id else "(code, caches, sessions, idempotency keys)")
+        rows.append((decimal(each.size_bytes), name, each.class_name, f"{each.n_objects:,}" * (each.n_objects > 1)))
+    return "\n".join([*columns(rows), f"In the last snapshot, {duration(time.time() - sizes.at_s)} ago."])
 
 
 def details_as_text(objects: list[ListedObject]) -> str:
@@ -589,9 +604,18 @@ def _add_inspect(add: AddCommand) -> None:
 def _inspect(options: argparse.Namespace) -> int:
     """Print the report on one object."""
     connect(options.address)
-    look = partial(ensemble.inspect, _meanings(options)[0], ensemble=options.name, limit=options.limit)
-    show(options, look, report_as_text, report_as_plain)
+    show(options, partial(_report, _meanings(options)[0], options), report_as_text, report_as_plain)
     return 0
+
+
+def _report(target: str | int, options: argparse.Namespace) -> ObjectReport:
+    """Return the report on an object. A family, and an object that is too large to measure, have their last size."""
+    report = ensemble.inspect(target, ensemble=options.name, limit=options.limit)
+    least_bytes = MOST_BYTES if report.size_bytes is None else 0
+    for each in ensemble.status(options.name).sizes.largest if least_bytes or report.info.is_family else ():
+        if each.object_id == report.info.object_id and each.size_bytes > least_bytes:
+            return dataclasses.replace(report, size_bytes=each.size_bytes)
+    return report
 
 
 def report_as_plain(report: ObjectReport) -> dict[str, Any]:
@@ -618,7 +642,7 @@ def report_as_text(report: ObjectReport) -> str:
     """Return the report as text."""
     info = report.info
     size = f"more than {decimal(MOST_BYTES)}" if report.size_bytes is None else decimal(report.size_bytes)
-    size = f"unknown: it cannot be in a snapshot ({report.fault})" if report.fault else size
+    size = f"unknown: a part of it cannot be pickled ({report.fault})" if report.fault else size
     methods = (f"{name} ({kind})" if (kind := _kind(flags)) else name for name, flags in sorted(info.methods.items()))
     lines = columns(
         (

@@ -417,7 +417,7 @@ class RoleActor:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        from concoord_ray.cluster.monitoring import Exporter, report_start, with_limits  # noqa: PLC0415
+        from concoord_ray.cluster.monitoring import Exporter, keep_trimming, report_start, with_limits  # noqa: PLC0415
 
         try:
             role = _class_of(boot.role)(boot, process, self._discovery)
@@ -438,6 +438,7 @@ class RoleActor:
             exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")
             exporting = exporter.keep_exporting(lambda: with_limits(role.measure(), role.messenger.own_report()))
             self._exporting = asyncio.get_running_loop().create_task(exporting)
+            self._trimming = asyncio.get_running_loop().create_task(keep_trimming())
         return True
 
     async def _keep_starting(self, boot: Boot, process: ProcessInfo) -> None:

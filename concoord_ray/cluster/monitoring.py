@@ -16,6 +16,7 @@ from typing import Any
 from ray.util.metrics import Counter, Gauge, Histogram
 from typing_extensions import override
 
+from concoord_ray.allocator import Trimmer
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import LoggedEvent, Plan, Starved
 from concoord_ray.roles.limits import life_used
@@ -34,6 +35,7 @@ _MAX_UNSAVED_EVENTS = 1000
 _MAX_EVENT_CHARACTERS = 300
 #: The period over which a member judges whether it is starved of CPU.
 _STARVATION_PERIOD_S = 5.0
+_TRIM_INTERVAL_S = 10.0
 
 
 class Exporter:
@@ -127,6 +129,14 @@ async def report_start(boot: Boot, report: MemberReport) -> None:
         await asyncio.to_thread(gcs.set_started, Plan.of(boot), hint)
     except Exception as error:  # Ray raises various errors while its GCS is away.
         logger.info("cannot record this member's address (%s); new clients get it from a registry", error)
+
+
+async def keep_trimming() -> None:
+    """Regularly return the memory of dropped slots and snapshots to the system."""
+    trimmer = Trimmer()
+    while True:
+        await asyncio.sleep(_TRIM_INTERVAL_S)
+        await asyncio.to_thread(trimmer.trim)
 
 
 async def report_starvation(boot: Boot, node_id: str) -> None:

@@ -169,7 +169,8 @@ class DurableStorage:
         self._is_closed = False
         #: Whether a checkpoint has just run, so that the next commit begins a new write-ahead log.
         self._is_log_new = False
-        self._is_purging = True  # An earlier process may have left truncated rows.
+        #: Whether further commits would delete rows, or shrink the file. An earlier process may have left some.
+        self.is_purging = True
 
     @property
     def directory(self) -> Path:
@@ -254,7 +255,7 @@ class DurableStorage:
         for record in records:
             self._stage(record, staged)
         rows = list(staged.values())
-        if self._is_purging:
+        if self.is_purging:
             with self._database.transaction():
                 self._count(rows)
                 self._database.write(rows)
@@ -276,7 +277,7 @@ class DurableStorage:
         elif type(record) is Truncated:
             past = account.truncated
             record = Truncated(max(record.below, past.below), max(record.first_epoch, past.first_epoch))
-            self._is_purging = True
+            self.is_purging = True
         row = to_row(record)
         if not account.is_dropped(row.kind, row.slot, row.epoch):
             staged[row.key()] = row
@@ -315,7 +316,7 @@ class DurableStorage:
                 rows_left -= count
             if rows_left <= 0 or bytes_left <= 0:
                 return
-        self._is_purging = self._database.give_back()
+        self.is_purging = self._database.give_back()
 
     def close(self) -> None:
         """Close the database, and unlock the directory. Appended records are durable even without this call."""

@@ -61,13 +61,16 @@ _PREAMBLE = struct.Struct(">8sHH")
 _CHECKSUM_BYTES = 8
 _DIGEST_BYTES = 32
 _BLOCK_BYTES = 1 << 20
-_NAME = re.compile(r"(?:snapshot|seed)-\d{20}")
+_KINDS = "snapshot", "seed", "spare"
+_NAME = re.compile(rf"(?:{'|'.join(_KINDS)})-\d{{20}}")
 _SEED = "seed-"
 #: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are kept.
 _ASIDE = ".corrupt"
 _KEPT_ASIDE = 4
 #: How many sound snapshot files are kept.
 _KEPT = 2
+#: The snapshot before the newest is not kept if it is larger by this many bytes, and by an eighth.
+_WASTED_BYTES = 4 << 20
 
 
 class OtherFormat(StorageError):
@@ -394,7 +397,7 @@ def verify_snapshot(path: Path, until_s: float) -> None:
 def newest_first(directory: Path) -> list[Path]:
     """Return the snapshot files and seed files in a replica's directory, newest first, without checking them."""
     found = (path for path in directory.iterdir() if _NAME.fullmatch(path.name))
-    return sorted(found, key=slot_of, reverse=True)
+    return sorted(sorted(found), key=slot_of, reverse=True)  # A snapshot comes before its spare copy.
 
 
 def snapshot_path(directory: Path, slot: int) -> Path:
@@ -459,7 +462,7 @@ class SnapshotFiles:
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
-            for partial in (*directory.glob("snapshot-*.tmp"), *directory.glob(f"{_SEED}*.tmp")):
+            for partial in [each for kind in _KINDS for each in directory.glob(f"{kind}-*.tmp")]:
                 partial.unlink()
             sync_directory(directory)  # An earlier process may have died before it did.
             opened.pop_all()
@@ -496,11 +499,17 @@ class SnapshotFiles:
             (self.directory / HAS_BEGUN).touch()
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
-        """Write the snapshot at ``slot`` durably, and delete all but the newest ``_KEPT``. Raises ``StorageFailed``."""
+        """Write the snapshot at ``slot`` durably, and delete all but the newest ``_KEPT``. Raises ``StorageFailed``.
+
+        If the state has shrunk, a spare copy of this snapshot replaces the one before, since no other may follow.
+        """
         path = snapshot_path(self.directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
         self._last = path
         with machine_faults(self.directory):
+            enough_bytes = len(data) + max(_WASTED_BYTES, len(data) // 8)
+            if any(each.stat().st_size > enough_bytes for each in newest_first(self.directory)[1:_KEPT]):
+                write_file(self.directory / f"spare-{slot:020}", data, ensemble=self._ensemble, slot=slot)
             for old in newest_first(self.directory)[_KEPT:]:
                 old.unlink()
         return path
@@ -562,7 +571,7 @@ class SnapshotFiles:
         aside = path.with_name(path.name + _ASIDE)
         with machine_faults(path):
             path.rename(aside)
-            for old in sorted(self.directory.glob(f"snapshot-*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
+            for old in sorted(self.directory.glob(f"*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
                 old.unlink()
             sync_directory(self.directory)
         return aside

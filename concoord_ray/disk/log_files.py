@@ -1,8 +1,8 @@
 """The decided log in a replica's directory. This log and the snapshots beside it are enough to restore the ensemble.
 
 A file ``log-SLOT`` is a sequence of segments (``protocol.log_segments``) that begins at that slot. A new file begins
-when the process starts, after each snapshot, and after a gap. Consensus does not depend on these files: they are read
-only when too few acceptors are left.
+when the process starts, after each snapshot, after a gap, and when the last is large. Consensus does not depend on
+these files: they are read only when too few acceptors are left.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ from concoord_ray.protocol.saved_state import SavedState
 logger = logging.getLogger(__name__)
 
 _NAME = re.compile(r"log-\d{20}")
+#: A file ends at this size, since it is deleted only as a whole.
+_FILE_BYTES = 4 << 20
 
 
 class LogFiles:
@@ -67,7 +69,10 @@ class LogFiles:
             self._path = self._directory / f"log-{segment.first_slot:020}"
         with machine_faults(self._path), open(self._path, "ab", opener=open_privately) as file:
             file.write(encode_segment(segment))
+            is_full = file.tell() >= _FILE_BYTES
         self._next_slot, self._is_synced = segment.next_slot, False
+        if is_full:
+            self.end_file()
 
     def sync(self) -> None:
         """Make all appended segments durable."""

@@ -8,6 +8,7 @@ import traceback
 import warnings
 from collections.abc import Callable
 
+from concoord_ray.allocator import Trimmer
 from concoord_ray.config import Config
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.pickling.state import named
@@ -46,6 +47,7 @@ class RequestHandler:
     def __init__(self, ensemble: str, config: Config) -> None:
         self.machine = StateMachine(ensemble, config, on_user_code=SANDBOX.seed_generators)
         self._pieces: list[bytes] = []
+        self._trimmer, self._has_kept_garbage = Trimmer(), False
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:
         """Handle a request, and pass its responses to ``respond``."""
@@ -61,6 +63,13 @@ class RequestHandler:
         except BaseException as error:  # User code may raise anything, even where there is no caller to send it to.
             respond(RequestFailed(_fault_of(error)))
 
+    def trim(self) -> bool:
+        """Do ``Trimmer.trim``. Deleted objects may have cycles, which Python would not collect while it is at rest."""
+        calls = self.machine.calls
+        is_trimmed = self._trimmer.trim(collects=calls.has_deleted and not self._has_kept_garbage)
+        calls.has_deleted &= not is_trimmed
+        return is_trimmed
+
     def _execute(self, job: Execute) -> Executed:
         machine, applied = self.machine, None
         state = machine.calls.state
@@ -68,6 +77,7 @@ class RequestHandler:
         end = state.next_slot + len(job.values)
         names = self._names(job.sampled) if job.sampled else None
         if job.keeps_garbage:
+            self._has_kept_garbage = True
             gc.freeze()
             gc.disable()
         if job.values:
@@ -99,7 +109,7 @@ class RequestHandler:
         data, self._pieces = ChunkedBytes(self._pieces), []
         self.machine.restore(data, request.skip)
         # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
-        # cycle among these objects is never collected.
+        # cycle among these objects is collected only after a deletion (``trim``).
         gc.freeze()
         return Executed(self.machine.take_applied(), [])
 

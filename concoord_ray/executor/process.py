@@ -93,7 +93,7 @@ class _ReplicaConnection:
         self._socket.close()
         MARKER.memory = bytearray(SIZE_BYTES)
 
-    def fork(self, usage: Usage) -> _ReplicaConnection:
+    def fork(self, usage: Usage, *, is_trimmed: bool) -> _ReplicaConnection:
         """Handle ``Fork``. Returns this connection in the parent, and a new one in the child."""
         self._children = [pid for pid in self._children if not _has_ended(pid)]
         try:
@@ -107,7 +107,7 @@ class _ReplicaConnection:
             self._children.append(pid)
         for descriptor in self._descriptors:
             os.close(descriptor)
-        self.respond(Forked(pid, _has_threads(), usage))
+        self.respond(Forked(pid, _has_threads(), usage, is_trimmed))
         return self
 
 
@@ -156,7 +156,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
         while True:
             request = connection.receive()
             if type(request) is Fork:
-                connection = connection.fork(handler.machine.usage())
+                connection = connection.fork(handler.machine.usage(), is_trimmed=handler.trim())
                 continue
             if type(request) is Save and request.is_fork:
                 os.nice(_NICENESS)

@@ -57,6 +57,8 @@ class Forked(_JobMessage, tag=4):
     has_threads: bool = False
     #: It comes with this message because a fork follows each change within a second, and calls need not pay for it.
     usage: Usage = Usage()
+    #: Whether the executor has returned its free memory to the system before this fork. If not, it needs another.
+    is_trimmed: bool = True
 
 
 class Piece(_JobMessage, tag=5):

@@ -137,6 +137,26 @@ def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTo
     )
 
 
+class ObjectSize(msgspec.Struct, frozen=True):
+    """The size of an object in a snapshot, with all objects that share its state; or of a family, with all its keys."""
+
+    #: 0 stands for what belongs to no object: classes with their globals and caches, sessions and idempotency keys.
+    object_id: int
+    name: str | None
+    class_name: str
+    size_bytes: int
+    #: How many objects ``size_bytes`` covers.
+    n_objects: int
+
+
+class Sizes(msgspec.Struct, frozen=True):
+    """The largest objects and families in a snapshot, the largest first."""
+
+    #: The Unix time of the snapshot's last slot; 0 if there is no snapshot.
+    at_s: float = 0.0
+    largest: tuple[ObjectSize, ...] = ()
+
+
 class MethodTime(msgspec.Struct, frozen=True):
     """The time that one method has taken in an executor."""
 

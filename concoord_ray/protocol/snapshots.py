@@ -13,6 +13,7 @@ import msgspec
 from concoord_ray.errors import ConcoordError, StorageError
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.executor_results import Sizes
 
 
 class SnapshotFailed(ConcoordError):
@@ -57,6 +58,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     python: tuple[int, int] = sys.version_info[:2]
     #: Why groups have incomplete data in this snapshot: the first few reasons, each of which names an object.
     gaps: tuple[str, ...] = ()
+    sizes: Sizes = Sizes()
 
 
 _decode_header = msgspec.msgpack.Decoder(SnapshotHeader).decode

@@ -55,6 +55,8 @@ _PARTS_OF_FULL_LOG = 4
 #: about 90 MB a day. A snapshot smaller than ``_LEAST_AGEING_BYTES`` counts as having that size.
 _AGEING_BYTES_PER_S = 1 << 10
 _LEAST_AGEING_BYTES = 8 << 10
+#: A change of the executor's memory makes a snapshot due if it is this large, and at least one part in so many.
+_CHANGE_BYTES, _CHANGE_PARTS = 8 << 20, 8
 #: A leader lets its log grow this many times as much as a follower does before a snapshot is due.
 _LEADER_GROWTH = 4
 
@@ -244,6 +246,8 @@ class SnapshotSchedule:
       never: a full log takes no more commands, and is kept until snapshots cover it.
     - When the last snapshot is old for its size: after 8 s for a small state, after 33 minutes for 2 MB. This keeps the
       replay after a crash short (Rule R24), even if the log grows slowly.
+    - When the executor's memory has fallen, since the disk gets back what was deleted only by a snapshot. If it has
+      grown, one is due at rest, so that the sizes in the status catch up.
     - When an epoch has begun. The next view change has to wait until the earlier epochs are on the replicas' disks.
     - When the log begins after ``durable_slot``, as it does after restoring another replica's snapshot. This replica
       could then not restart from its own disk alone.
@@ -272,6 +276,17 @@ class SnapshotSchedule:
         self._is_writing = False
         self._has_log_files = bool(config.storage)
         self._age_s = 0.0
+        #: The least and the most memory of the executor since a change of it has last made a snapshot due.
+        self._memory_range: tuple[int, int] | None = None
+
+    def measured(self, used_bytes: int, slot: int, *, is_at_rest: bool) -> None:
+        """Record the executor's memory, 0 if it is unknown, and make a snapshot due if that has changed much."""
+        least, most = self._memory_range or (used_bytes, used_bytes)
+        self._memory_range = (min(least, used_bytes), max(most, used_bytes)) if used_bytes else None
+        change_bytes = max(most - used_bytes, used_bytes - least if is_at_rest else 0)
+        if used_bytes and change_bytes >= max(_CHANGE_BYTES, most // _CHANGE_PARTS):
+            self._memory_range = None
+            self.want(slot)
 
     def want(self, slot: int) -> None:
         """Make snapshots due until the disk has a snapshot that covers every slot below ``slot``."""

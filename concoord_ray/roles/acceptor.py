@@ -27,7 +27,7 @@ from concoord_ray.disk.files import open_furthest
 from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
-from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
+from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, Truncated, View
 from concoord_ray.roles.member_directory import Boot, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.messaging import MessageHandler, Messenger, PeerSender, begin_again_if_free
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
@@ -39,7 +39,9 @@ logger = logging.getLogger(__name__)
 _TRUNCATIONS_PER_REWRITE = 4
 #: With ``storage=``, how often an acceptor checks that its files are still there.
 _CHECK_INTERVAL_S = 1.0
-#: Otherwise, how often the journal's newest records go to its file, and so how soon it catches up after a full disk.
+#: Only commits delete truncated rows, so at rest the last truncation is committed again, with this pause in between.
+_PURGE_PAUSE_S = 0.02
+#: Without it, how often the journal's newest records go to its file, and so how soon it catches up after a full disk.
 _JOURNAL_INTERVAL_S = 0.25
 
 
@@ -183,6 +185,8 @@ class AcceptorRole(MessageHandler):
             self._data.tick(self._core.records)
         else:
             self._check_storage()
+            if self._commits is not None and self._data.is_purging and (below := self._core.truncated_below):
+                self._commits.submit([Truncated(below, 0)], partial(self.messenger.tick_in, _PURGE_PAUSE_S))
 
     @override
     def broken(self, error: BaseException) -> None:

@@ -84,9 +84,6 @@ class StoredLog:
         was_removed = bool(self.fault) or not (self._snapshots.is_intact and self._files.is_intact)
         if was_removed and not self._make_again():
             return False
-        if durable_slot != self._dropped_at_slot:
-            self._dropped_at_slot = durable_slot
-            self._files.drop_below(self._snapshots.oldest_slot)
         values: list[bytes] = []
         size_bytes = 0
         for decided in waiting:
@@ -95,6 +92,9 @@ class StoredLog:
             if size_bytes >= _SEGMENT_BYTES or decided is waiting[-1]:
                 self._files.append(Segment(self._ensemble, decided.slot + 1 - len(values), tuple(values)))
                 values, size_bytes = [], 0
+        if durable_slot != self._dropped_at_slot:
+            self._dropped_at_slot = durable_slot
+            self._files.drop_below(self._snapshots.oldest_slot)
         if must_sync:
             self._files.sync()
         return was_removed

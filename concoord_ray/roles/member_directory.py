@@ -21,7 +21,7 @@ from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.commands import Quarantine
-from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad
+from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad, Sizes
 from concoord_ray.protocol.releases import UNNAMED
 
 _LATE_S = 10.0
@@ -213,6 +213,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     limits: dict[str, float] = {}
     #: The Unix times between which the member's TLS certificate is valid, and that of its CA.
     certificates: tuple[tuple[int, int], ...] = ()
+    #: Replicas: the sizes in the last snapshot that they have taken or restored. Not in reports to the registries.
+    sizes: Sizes = Sizes()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

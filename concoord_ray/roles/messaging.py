@@ -28,6 +28,7 @@ from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import PeerHandler, Peers, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, ordinal_of
+from concoord_ray.protocol.executor_results import Sizes
 from concoord_ray.protocol.messages import Burst
 from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.roles.member_directory import (
@@ -307,7 +308,7 @@ class Messenger(PeerHandler):
         if self._process is None:
             return
         short = replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=(), unreached=())
-        report = encode(Report(replace(short, limits={})))
+        report = encode(Report(replace(short, limits={}, sizes=Sizes())))
         for registry in self._registries.values():
             self.peers.send(registry, report)
 

@@ -36,7 +36,7 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
-from concoord_ray.protocol.executor_results import Applied, Usage
+from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.replication.service import Service, ToClient
@@ -325,7 +325,7 @@ class ReplicaRole(MessageHandler):
     @override
     def tick(self, now_s: float) -> None:
         self._watch()
-        self._is_resting = False
+        was_resting, self._is_resting = self._is_resting, False
         service, supervisor = self._service, self._supervisor
         if service is None or supervisor is None:
             if supervisor is not None and self._seed is not None:
@@ -350,6 +350,7 @@ class ReplicaRole(MessageHandler):
         if self._archiver is not None:
             self._archiver.tick(now_s)
         self._snapshot_store.tick(now_s)
+        self._snapshot_store.schedule.measured(supervisor.used_bytes, service.applied_slot, is_at_rest=was_resting)
         self._take_snapshot()
         self._rest(service, supervisor, now_s)
 
@@ -403,6 +404,7 @@ class ReplicaRole(MessageHandler):
             decided_slot=service.replica.read_barrier,
             last_token=service.last_token,
             slow_link=service.replica.slow_link,
+            sizes=Sizes() if self._supervisor is None else self._supervisor.sizes,
             limits=report.limits | service.limits | usage.at(service.now_ns(time.monotonic())),
             callers=service.callers,
         )

@@ -49,7 +49,7 @@ from concoord_ray.protocol.executor_messages import (
     Save,
     Saved,
 )
-from concoord_ray.protocol.executor_results import Applied, Usage
+from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.replication.snapshot_transfer import Snapshot
@@ -233,8 +233,10 @@ class Supervisor:
         self.stuck_slot: int | None = None
         #: Whether a rollback needs a snapshot, since it would have too much to replay, or nothing to start from.
         self.wants_snapshot = False
-        #: How near the state was to its limits at the last fork.
-        self.usage = Usage()
+        #: At the last fork: how near the state was to its limits, and the executor's memory, or 0 if that is unknown.
+        self.usage, self.used_bytes = Usage(), 0
+        #: The sizes in the last snapshot that was taken or restored.
+        self.sizes = Sizes()
         self.slow_log = SlowLog(boot.config.slow_method_s)
         #: The share of the time for which the executor may work (``replication.catching_up``), and its work beyond
         #: that.
@@ -313,7 +315,7 @@ class Supervisor:
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
         self._log, self._fault_records, self.fault = [], [], None
-        self._restoring, self._skip, self._base = snapshot, [], snapshot
+        self._restoring, self._skip, self._base, self.sizes = snapshot, [], snapshot, header(snapshot).sizes
         if is_used:
             self.close()
             self._spawn()
@@ -453,7 +455,8 @@ class Supervisor:
         if type(response) is Executed:
             self._executed(response)
         elif process is self._snapshots.process:
-            snapshot = self._snapshots.receive(process, response)
+            if snapshot := self._snapshots.receive(process, response):
+                self.sizes = header(snapshot.data).sizes
             if snapshot and self._wants_base and not snapshot.faults and snapshot.slot >= self._standby_slot:
                 self._rely_on(snapshot.slot, None, snapshot.data)
             if process is self._executor and type(response) is not Piece:
@@ -494,7 +497,7 @@ class Supervisor:
     def _forked(self, response: Forked) -> None:
         copy, self._pending, self.is_starting = self._pending, None, False
         assert isinstance(copy, ExecutorProcess)
-        self.usage = response.usage
+        self.usage, self.used_bytes = response.usage, use.used_bytes if (use := self.memory_use()) else 0
         if not response.pid or not copy.is_open:
             copy.kill()
             self._fork_failed("its node is short of memory or of processes")
@@ -504,7 +507,7 @@ class Supervisor:
             self._wants_base = self._lacks_threads
             self._snapshots.begin(copy)
             return
-        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, 0
+        self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, int(not response.is_trimmed)
         if self._lacks_threads:
             copy.kill()
             log_bytes = sum(map(len, self._log)) + _SLOT_BYTES * len(self._log)

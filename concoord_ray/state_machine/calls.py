@@ -138,6 +138,8 @@ class Calls(TableEffects):
         self.draws: dict[int | tuple[int, int], int] = {}
         #: The objects that may have become as new in this slot: keys that were called, and those whose hooks have run.
         self.touched: dict[int, None] = {}
+        #: Whether a ``Delete`` has run since the executor has last collected its garbage.
+        self.has_deleted = False
         self._config = config
         #: An answer below this size skips the size checks of ``_bounded``.
         self._small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)

@@ -164,6 +164,7 @@ class Lifecycle:
             family.info = replace(family.info, is_closed=True)
         self._delete(object_ids := [] if command.is_trial else [each.info.object_id for each in records])
         self._collect(object_ids)
+        self._calls.has_deleted = True
         return value(None)
 
     def keep(self, command: Keep) -> None:

@@ -17,6 +17,7 @@ end of a schema. For any other change raise ``STATE_FORMAT``, keep a reader of t
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import islice
@@ -29,6 +30,7 @@ from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, FaultKind, FaultRecord, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import ObjectSize, Sizes
 from concoord_ray.protocol.families import keyed_name
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import (
@@ -53,6 +55,7 @@ from concoord_ray.state_machine.tables.groups import (
     TableEffects,
     object_id_of,
 )
+from concoord_ray.state_machine.tables.holders_and_waiters import names_of
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.user_code import Code, Library, StoredCode
 
@@ -60,6 +63,7 @@ _CORE_LENGTH = struct.Struct(">Q")
 #: The header names at most this many gaps, and the reason for one is at most this long.
 _GAPS_IN_HEADER = 16
 _GAP_CHARACTERS = 1000
+_SIZES_IN_HEADER = 50
 #: ``FaultRecord.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
 REFUSED = "pickling"
 #: One fault record has at most this many groups swept, since calls wait meanwhile.
@@ -166,8 +170,9 @@ def write(
         codes=codes,
     )
     gaps = tuple(islice(dict.fromkeys(each.gap for each in groups if each.gap), _GAPS_IN_HEADER))
-    head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps))
     encoded, pieces = encode_message(core), (piece for data in draft.data.values() for piece in data.pieces)
+    sizes = Sizes(state.wall_ns / 1e9, draft.largest(len(encoded)))
+    head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps, sizes=sizes))
     faults = [fault for group, fault in draft.faults.items() if group.frozen is None]
     if swept := draft.writer.swept:
         faults.append(FaultRecord((*islice(swept, _SWEPT_GROUPS),), min(swept.values()), _SWEPT, kind=FaultKind.CACHE))
@@ -307,6 +312,17 @@ class _Draft:
         stored.family, stored.key_text = info.family, info.key_text
         stored.ensembles, stored.shards, stored.is_closed = info.ensembles, info.shards, info.is_closed
         return stored
+
+    def largest(self, core_bytes: int) -> tuple[ObjectSize, ...]:
+        """Return the largest groups and families. A group counts for its family, or else for its first named object."""
+        sizes, counts = Counter({0: core_bytes}), Counter[int]()
+        for group, data in self.data.items():
+            info = max((each.info for each in group.objects.values()), key=lambda it: (it.is_family, bool(it.name)))
+            for object_id in filter(None, dict.fromkeys((info.family, info.object_id))):
+                sizes[object_id] += len(data)
+                counts[object_id] += len(group.objects) - info.is_family
+        found = ((each, self._table.info(each), size) for each, size in sizes.most_common(_SIZES_IN_HEADER))
+        return tuple(ObjectSize(each, *names_of(info), size, counts[each]) for each, info, size in found)
 
     def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
         """Pickle code. Call this after all groups were added."""

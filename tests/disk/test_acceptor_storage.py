@@ -247,7 +247,7 @@ def test_an_append_that_does_not_fit_is_rolled_back(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as storage:
         storage.append(START)
         storage.append([accepted(0)])  # Nothing is left to purge, which would be one more transaction.
-        assert not storage._is_purging
+        assert not storage.is_purging
         storage._database._connection.execute("PRAGMA max_page_count=200")
         with pytest.raises(StorageFailed, match="database or disk is full"):
             storage.append([accepted(slot, b"v" * 1000) for slot in range(1, 1000)])

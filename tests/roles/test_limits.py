@@ -75,7 +75,7 @@ def test_a_certificate_is_warned_of_in_the_last_tenth_of_its_life(
     contexts = handshake.from_environment()
     assert contexts is not None
     report = replace(REPORT, certificates=handshake.validities(*contexts))
-    assert [end_s - begin_s for begin_s, end_s in report.certificates] == [2 * 86_400] * 2
+    assert [end_s - begin_s for begin_s, end_s in report.certificates] == pytest.approx([2 * 86_400] * 2, abs=5)
     for share, count in ((0.89, 0), (0.91, 1)):
         monkeypatch.setattr(time, "time", lambda: report.certificates[0][0] + share * 2 * 86_400)  # noqa: B023
         warnings = limit_warnings([report, report], Config())

@@ -55,6 +55,7 @@ class FakeSupervisor:
     slow_log = SlowLog(Config().slow_method_s)
     is_idle = True
     wants_snapshot = False
+    used_bytes = 0
     fault = stuck_slot = None
 
     def execute(self, *_: object) -> None: ...

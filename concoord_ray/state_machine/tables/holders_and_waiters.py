@@ -92,7 +92,7 @@ def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | N
             object_id = contention.granter.object_id
             reports = tuple(map(holder_report, held)), tuple((waiter_report(each), amount) for each, amount in needs)
             doubts = contention.has_ttl, contention.may_be_signal
-            found.append(Contended(object_id, *_names(find(object_id)), *reports, *doubts))
+            found.append(Contended(object_id, *names_of(find(object_id)), *reports, *doubts))
     return WaitGraph(tuple(found), is_complete)
 
 
@@ -123,7 +123,7 @@ def _key(who: Held | Waiter) -> tuple[int, str]:
     return who.owner.session, who.owner.name
 
 
-def _names(info: ObjectInfo | None) -> tuple[str | None, str]:
+def names_of(info: ObjectInfo | None) -> tuple[str | None, str]:
     """Return an object's name and that of its class; ``info`` is None if the object is deleted."""
     return (None, "") if info is None else (shortened(info.name), info.class_name)
 
@@ -168,7 +168,7 @@ def _use_of(
             waiters += islice(waiting, limit)
     holders.sort(key=lambda each: each.since_ns)
     first = tuple(map(holder_report, holders[:limit])), tuple(map(waiter_report, waiters[:limit]))
-    return ObjectUse(object_id, *_names(info), n_holders, n_waiting, *first)
+    return ObjectUse(object_id, *names_of(info), n_holders, n_waiting, *first)
 
 
 def in_use(sessions: Iterable[Session]) -> dict[Primitive, None]:
