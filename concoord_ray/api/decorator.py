@@ -50,7 +50,7 @@ from concoord_ray.api.ensemble import (
 )
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
 from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
-from concoord_ray.caller.reference_counting import CountedReference
+from concoord_ray.caller.reference_counting import CountedReference, watch_end
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
 from concoord_ray.client.client import Client
@@ -98,7 +98,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.releases import addition_in
-from concoord_ray.ray_private.worker import is_forked, own_job
+from concoord_ray.ray_private.worker import is_forked, own_job, own_process
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
 from concoord_ray.runtime.signatures import method_help, with_declarations
@@ -129,11 +129,8 @@ class ReplicatedClass(Generic[P, H_co]):
         name, namespace, lifetime = map(options.get, ("name", "namespace", "lifetime"))
         name_prefix(namespace)  # Checks the namespace, even if there is no name.
         self._name = None if name is None else full_name(name, namespace)
-        if lifetime not in (None, "detached") and (lifetime != "non_detached" or name is not None):
-            raise ConfigurationError(
-                f'lifetime={lifetime!r}: write lifetime="detached", or remove it. An object with a name exists until '
-                f"concoord.delete(handle)."
-            )
+        if lifetime not in (None, "detached", "non_detached"):
+            raise ConfigurationError(f'lifetime={lifetime!r}: give "detached" or "non_detached", or remove it.')
         ttl: Any = options.get("idle_ttl")
         if ttl is not None and (isinstance(ttl, bool) or not isinstance(ttl, Real) or ttl <= 0 or not ttl <= 1e9):
             raise ConfigurationError(f"idle_ttl={ttl!r}: give a positive number of seconds, at most 1e9.")
@@ -207,7 +204,7 @@ class ReplicatedClass(Generic[P, H_co]):
         _warn_of_libraries(connection, self._cls)
         connection.client.tracker.note_task(creation.owner)
         with _advising_take_over(connection):
-            info: ObjectInfo = connection.client.call(creation)
+            info: ObjectInfo = connection.client.call(_for(connection, creation))
         return self._handle(connection, creation, info, texts)
 
     def _spread(self, creation: Create, texts: dict[str, str]) -> H_co:
@@ -234,7 +231,7 @@ class ReplicatedClass(Generic[P, H_co]):
             await asyncio.to_thread(_warn_of_libraries, connection, self._cls)
         connection.client.tracker.note_task(creation.owner)
         with _advising_take_over(connection):
-            info: ObjectInfo = await connection.client.call_async(creation)
+            info: ObjectInfo = await connection.client.call_async(_for(connection, creation))
         return self._handle(connection, creation, info, texts)
 
     def _handle(
@@ -288,8 +285,15 @@ class ReplicatedClass(Generic[P, H_co]):
             idle_ttl_s=self._idle_ttl_s,
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(own_job(), site.file, site.line),
+            ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
         )
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
+
+
+def _for(connection: EnsembleConnection, creation: Create) -> Create:
+    """Return ``creation`` as it is sent to one ensemble, and see to it that this learns of the creator's end."""
+    watch_end(connection.client, creation.ends_with or "")
+    return msgspec.structs.replace(creation, is_only_cluster=not connection.plan.config.archive)
 
 
 def _has_ray() -> bool:

@@ -41,6 +41,7 @@ from concoord_ray.client.pagination import KeyIterator
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.pickling import actor_handles
 from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.opaque_values import make_values_opaque
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
@@ -49,6 +50,8 @@ from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFl
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.releases import addition_in
+from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
+from concoord_ray.ray_private.worker import own_job
 from concoord_ray.runtime.methods import OPERATORS, no_method
 from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
 from concoord_ray.runtime.typed import Family
@@ -408,8 +411,10 @@ class Handle(ObjectManager, Reference, Generic[T]):
         return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        counted_ref = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_connection)
-        return Handle, (self._ensemble_name, self._ensemble, self._info, counted_ref)
+        sent = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_connection)
+        if sent is None:
+            return Handle, (self._ensemble_name, self._ensemble, self._info, None)
+        return received, (self._ensemble, self._info, (self._ensemble_name, *sent))
 
     def __copy__(self) -> Handle[T]:
         return Handle(self._ensemble_name, self._ensemble, self._info, self._counted_ref)
@@ -689,19 +694,20 @@ _names: dict[str, str] = {}
 
 
 def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[Any]:
-    """Return a handle for an object that a call has returned. If the object has no name, the handle keeps it alive.
+    """Return a handle from a call's result or from another process. If its object has no name, it keeps that alive.
 
     A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
     object alive until the log has recorded that this process has a handle of the object.
+
+    From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). Release 0.3.0 takes
+    that for a token too, and so records the handle at once, as any process of another job must.
     """
-    if ensemble not in _names:
-        _names.update((each.plan.ensemble, each.plan.name) for each in connections())
-    if ensemble not in _names and ray.is_initialized():
-        _names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
-    name = _names.get(ensemble) or _name_of_lineage(ensemble)
+    name, job, token = token if type(token) is tuple else (_name_of(ensemble), None, token)
     if info.name is not None:
         return Handle(name, ensemble, info)
-    counted_ref = CountedReference(info.object_id, token)
+    if job is not None and job == own_job():
+        return Handle(name, ensemble, info, CountedReference(info.object_id, token, job if token is None else ""))
+    counted_ref = CountedReference(info.object_id, True if token is None else token)
     known = [each.client for each in connections() if each.plan.ensemble == ensemble and not each.client.is_closed]
     if known:
         counted_ref.hold(known[0], at_once=True)
@@ -711,10 +717,17 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
 
 
 calls.make_handle = received
+actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
 
 
-def _name_of_lineage(ensemble: str) -> str:
-    """Return the name under which an ensemble goes on after a recovery; empty unless there is exactly one."""
+def _name_of(ensemble: str) -> str:
+    """Return the name of an ensemble, or that under which it goes on after a recovery; empty unless there is one."""
+    if ensemble not in _names:
+        _names.update((each.plan.ensemble, each.plan.name) for each in connections())
+    if ensemble not in _names and ray.is_initialized():
+        _names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
+    if ensemble in _names:
+        return _names[ensemble]
     names = {name for other, name in _names.copy().items() if are_related(other, ensemble)}
     return names.pop() if len(names) == 1 else ""
 

@@ -1,7 +1,7 @@
 """Keep alive the unnamed objects that handles refer to.
 
 A process *keeps* an object when the log records that the process has a handle of it. The ensemble deletes an unnamed
-object when no process keeps it and no other object refers to it.
+object when no process or job keeps it and no other object refers to it.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from weakref import WeakSet
 from concoord_ray.caller.ensemble_connection import EnsembleConnection, connections
 from concoord_ray.client.calls import GIVES_BACK, PausingTimeout, PendingCall
 from concoord_ray.client.client import Client, Finalizer
+from concoord_ray.client.fast_path import in_background
+from concoord_ray.cluster import gcs
 from concoord_ray.errors import QuorumLost
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.ray_private.worker import before_disconnect, counts_references, new_token
+from concoord_ray.ray_private.worker import before_disconnect, counts_references, new_token, own_job, stays_in_job
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
@@ -35,6 +37,8 @@ _POLL_S = 0.002
 _numbers = itertools.count(1)
 #: The objects for which this process has sent a token (see ``CountedReference``) that another process may still hold.
 _tokens_out: set[HandleRef] = set()
+#: The arguments that ``watch_end`` has had, each with whether the GCS has them by now.
+_watched: dict[tuple[str, str], bool] = {}
 
 
 class CountedReference:
@@ -45,11 +49,14 @@ class CountedReference:
 
     When Ray pickles a handle, a **token** goes with it: an ObjectRef owned by the sending process. The receiver holds
     the token until it keeps the object itself. Ray counts tokens, also in pending tasks and stored objects, and tells
-    the sender when none is left. The sender may then stop keeping the object. If the sender dies before that, the
-    object is kept until it is deleted.
+    the sender when none is left. The sender may then stop keeping the object.
 
-    Ray cannot count handles that are pickled in another way (to a file, or with the code of a remote function), or that
-    a forked child inherits. The objects of such handles are also kept until they are deleted.
+    The sender's **job** keeps the object if the sender dies before that, or if Ray stores the handle without counting
+    it, as with the code of a remote function. A receiver of another job may outlive that job, so it records its handle
+    at once, and not at its first call.
+
+    Nobody can count handles that are pickled in another way, as to a file, or that a forked child inherits. The objects
+    of such handles are kept until they are deleted.
     """
 
     __slots__ = (
@@ -57,6 +64,7 @@ class CountedReference:
         "_finalizer",
         "_handle_ref",
         "_is_permanent",
+        "_keeping_job",
         "_lock",
         "_pid",
         "_received_token",
@@ -64,7 +72,7 @@ class CountedReference:
         "_sent_token",
     )
 
-    def __init__(self, object_id: int, token: Any = None) -> None:
+    def __init__(self, object_id: int, token: Any = None, keeping_job: str = "") -> None:
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that the handle came with, until this process keeps the object itself.
         self._received_token = token
@@ -72,6 +80,8 @@ class CountedReference:
         #: The token that this process sends to others.
         self._sent_token: Any = None
         self._is_permanent = False
+        #: The job that is known to keep the object until its end.
+        self._keeping_job = keeping_job
         self._finalizer: Finalizer | None = None
         self._pid = os.getpid()
         self._lock = threading.RLock()  # A finalizer may use the same handle.
@@ -81,13 +91,11 @@ class CountedReference:
     def of_creator(cls, object_id: int, client: Client) -> CountedReference:
         """Return the reference to an object that this process has just created."""
         counted_ref = cls(object_id)
+        watch_end(client, own_job())
         counted_ref._finalizer = client.finalize(
             counted_ref, partial(client.tracker.unused.append, counted_ref._handle_ref)
         )
         return counted_ref
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return CountedReference, (self._handle_ref.object_id, self._sent_token)
 
     def hold(self, client: Client, *, at_once: bool = False) -> None:
         """Record in the log that this process has a handle of the object, unless that is recorded already.
@@ -103,12 +111,14 @@ class CountedReference:
         with self._lock:
             if self._registration is None and (at_once or client.tracker.session_id):
                 self._finalizer = client.finalize(self, partial(client.tracker.unused.append, self._handle_ref))
-                self._registration = _keep(client, Keeping.KEEPS, (self._handle_ref,))
+                self._registration = _keep(client, Keeping.KEEPS, (self._handle_ref,), own_job())
             elif self._registration is not None and isinstance(self._registration.ending, Reply):
                 self._received_token = None
 
-    def passed_on(self, connection: Callable[[], EnsembleConnection]) -> CountedReference | None:
-        """Return the reference to put into a pickle of the handle, or None if the object is kept until it is deleted.
+    def passed_on(self, connection: Callable[[], EnsembleConnection]) -> tuple[str, Any] | None:
+        """Return this job and the token to put into a pickle of the handle. The token is None if the job keeps it.
+
+        Return None if the object is kept until it is deleted.
 
         Waits until the ensemble has recorded that the handle is being passed on. Raises QuorumLost if there is no
         leader: then the handle cannot be passed on.
@@ -116,20 +126,25 @@ class CountedReference:
         if self._pid != os.getpid():  # In a forked child: the parent has made the object permanent.
             return None
         is_counted = counts_references()
-        if not self._is_permanent and (self._sent_token is None or not is_counted):
+        job = own_job() if is_counted or stays_in_job() else ""
+
+        def is_kept() -> bool:
+            return self._is_permanent or self._keeping_job == job != "" or (is_counted and self._sent_token is not None)
+
+        if not is_kept():
             with ThreadPool(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
                 client = other_thread.submit(connection).result().client
             with self._lock:
-                if self._sent_token is None or not is_counted:
-                    self._prepare_to_send(client, is_counted=is_counted)
-        return None if self._is_permanent else self
+                if not is_kept():
+                    self._prepare_to_send(client, job, is_counted=is_counted)
+        return None if self._is_permanent else (job, self._sent_token)
 
-    def _prepare_to_send(self, client: Client, *, is_counted: bool) -> None:
+    def _prepare_to_send(self, client: Client, job: str, *, is_counted: bool) -> None:
         token = new_token(partial(_let_go, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
         client.wait_until_open(timeout_s)  # The object is kept in the name of a session, so one must be open.
         what = Keeping.FOR_GOOD if token is None else Keeping.GIVES
-        if not _is_confirmed(client, _keep(client, what, (self._handle_ref,)), timeout_s):
+        if not _is_confirmed(client, _keep(client, what, (self._handle_ref,), job), timeout_s):
             raise QuorumLost(
                 f"There has been no leader in ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until there is "
                 f"one, the handle of an unnamed object cannot be given to others, since nobody would keep the object "
@@ -140,7 +155,9 @@ class CountedReference:
             before_disconnect(_drop_tokens)
             client.finalizers.discard(self._finalizer)
             self._finalizer = None
-        self._sent_token, self._is_permanent, self._received_token = token, token is None, None
+        else:
+            self._keeping_job, self._is_permanent = job, not job
+        self._sent_token, self._received_token = token, None
 
 
 def token_for(handles: list[Any]) -> Any:
@@ -152,11 +169,32 @@ def token_for(handles: list[Any]) -> Any:
     return new_token(handles.clear) if handles else None
 
 
-def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...]) -> PendingCall:
+def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...], job: str = "") -> PendingCall:
     """Send a ``Keep`` command that applies ``what`` to these objects, and return the call without waiting for it."""
-    call = PendingCall(Keep(OWN, what, handle_refs), flags=GIVES_BACK)
+    watch_end(client, job)
+    call = PendingCall(Keep(OWN, what, handle_refs, job=job), flags=GIVES_BACK)
     client.begin(call)
     return call
+
+
+def watch_end(client: Client, keeper: str) -> None:
+    """Have the ensemble told when a job or a process ends (``cluster.ended_jobs``). An empty name has no effect.
+
+    This does not wait for Ray's GCS, since calls go on while that is away.
+    """
+
+    def mark() -> None:
+        try:
+            gcs.mark_keeper(*key, is_keeper=True)
+            _watched[key] = True
+        except Exception as error:  # Any error of Ray. The next use tries again.
+            logger.info("the objects of %s may outlive it: %r", keeper, error)
+            _watched.pop(key, None)
+
+    if keeper and (key := (client.boot.name, keeper)) not in _watched:
+        _watched[key] = False
+        before_disconnect(_drop_tokens)
+        in_background(mark)
 
 
 def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
@@ -182,12 +220,13 @@ def _let_go(client: Client, handle_ref: HandleRef) -> None:
 def _drop_tokens() -> None:
     """Drop all tokens before the connection to Ray ends.
 
-    Then wait briefly, so that processes that have just received handles can record those handles in the log.
+    Then wait briefly, so that processes that have just received handles can record those handles in the log, and so
+    that ``watch_end`` can finish.
     """
     for counted_ref in tuple(_counted_refs):
         counted_ref._sent_token = counted_ref._received_token = None
     until_s = time.monotonic() + _HANDOVER_S
-    while _tokens_out and time.monotonic() < until_s:
+    while (_tokens_out or False in _watched.copy().values()) and time.monotonic() < until_s:
         time.sleep(_POLL_S)
     _tokens_out.clear()
 
@@ -208,6 +247,7 @@ def _keep_for_child() -> None:
 def _forget_in_child() -> None:
     """Forget all counted references in a forked child, which must not touch Ray's references."""
     _counted_refs.clear()
+    _watched.clear()
     _tokens_out.clear()
 
 

@@ -12,6 +12,7 @@ from inspect import Parameter, Signature
 from typing import Any
 
 from concoord_ray.errors import IdempotencyError
+from concoord_ray.pickling.actor_handles import is_actor_handle
 from concoord_ray.pickling.digest import TooTangled
 from concoord_ray.pickling.values import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
@@ -79,5 +80,7 @@ def _instead(value: Any) -> list[Any] | None:
     name, to which ``fingerprints`` adds the module.
     """
     if isinstance(value, type):
-        return ["handle" if issubclass(value, Reference) else value.__name__]
+        return ["handle" if issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
+    if is_actor_handle(type(value)):
+        return [repr(value)]
     return [value.concoord_reference()[1]] if isinstance(value, Reference) else None

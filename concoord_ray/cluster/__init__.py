@@ -2,7 +2,7 @@
 
 ``gcs`` stores what should exist, ``placement`` decides the next change, ``actors`` carries it out in Ray, and
 ``reconciler`` repeats these three. ``members`` starts and stops an ensemble, and ``archive_requests`` asks it about its
-archive.
+archive. ``ended_jobs`` tells it which jobs have ended.
 
 **A start** goes like this:
 

@@ -595,6 +595,19 @@ def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
         records().delete(key)
 
 
+def find_keepers(name: str) -> list[str]:
+    """Return the jobs and processes whose end the ensemble with this name has yet to be told (``ended_jobs``)."""
+    return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
+
+
+def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
+    """Add a job or a process to ``find_keepers``, or remove it."""
+    if is_keeper:
+        records().put(f"keeper:{name}:{keeper}", b"1", overwrite=True)
+    else:
+        records().delete(f"keeper:{name}:{keeper}")
+
+
 def find_job_default(job_id: str) -> str | None:
     """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
     found = records().get(f"default:{job_id}")

@@ -29,6 +29,7 @@ import ray
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, gcs, placement
 from concoord_ray.cluster.directory_watch import DirectoryWatch
+from concoord_ray.cluster.ended_jobs import keep_reporting
 from concoord_ray.cluster.gcs import Phase, Plan
 from concoord_ray.cluster.monitoring import EventRecorder, Exporter
 from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
@@ -236,6 +237,7 @@ class ReconcilerActor:
         EventRecorder(plan).start()
         self._reconciler = Reconciler(plan)
         threading.Thread(target=self._reconciler.run, name="concoord-reconciler", daemon=True).start()
+        threading.Thread(target=keep_reporting, args=(plan,), name="concoord-jobs", daemon=True).start()
 
     def wake(self) -> None:
         """Make the reconciler begin its next round now."""

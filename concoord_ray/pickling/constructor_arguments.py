@@ -15,6 +15,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.pickling.actor_handles import is_actor_handle
 from concoord_ray.pickling.comparing import ExactWalk, Unreadable
 from concoord_ray.pickling.digest import TooTangled
 from concoord_ray.pickling.tracebacks import own_constants
@@ -92,6 +93,8 @@ class _EqualityWalk(ExactWalk):
     def hashed(self, value: Any) -> bytes:
         if (info := self._info_of(value)) is not None:
             value = _handle_text(info)
+        elif is_actor_handle(type(value)):
+            value = repr(value)
         elif type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
             value = value.replace(co_consts=own_constants(value))
         return super().hashed(int(value) if type(value) is float and value.is_integer() else value)

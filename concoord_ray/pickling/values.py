@@ -10,7 +10,7 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 - This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
 - A **handle** is sent as the id of its object, and the executor decodes it as the object itself. That is how two
-  conditions can share a lock.
+  conditions can share a lock. The handle of a **Ray actor** is only stored (see ``actor_handles``).
 - **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
 - An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
 - A caller receives instances of its **own** classes, and not of copies of them, so that ``except MyError`` works.
@@ -36,7 +36,7 @@ import cloudpickle
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling import random_generators
+from concoord_ray.pickling import actor_handles, random_generators
 from concoord_ray.pickling.aliasing import reduce_cell, set_attributes, with_attributes
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
@@ -192,11 +192,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
                 "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
                 "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
             )
-        if kind.__name__ == "ActorHandle" and kind.__module__.split(".")[0] == "ray":
-            raise TypeError(
-                "The handle of a Ray actor cannot be replicated, since that would not keep the actor alive. Give the "
-                "actor a name and lifetime='detached', and store the name for ray.get_actor."
-            )
+        if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
+            return actor_handles.reduce_of_ray(obj)
         if kind is io.TextIOWrapper:  # cloudpickle would turn it into a StringIO with the file's present contents.
             if obj in (sys.stdout, sys.stderr):
                 return NotImplemented
@@ -566,6 +563,7 @@ class OwnTypes:
         return {
             **self._more_makers(),
             KNOWN: self._known,
+            pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
             pickled_name(make_empty_class): self._new_class,
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,

@@ -48,6 +48,11 @@ class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
     line: int = 0
 
 
+def cluster_of(name: str) -> str:
+    """Return the cluster of a job or a process, which is the first part of its name. Empty if the name is."""
+    return name.partition("/")[0]
+
+
 def job_id_of(job: str) -> str:
     """Return Ray's id of a job that is named as in ``Creator.job``."""
     return job.rpartition("/")[2]

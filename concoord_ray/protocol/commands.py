@@ -376,6 +376,11 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     creator: Creator | None = None
     #: As in ``Call``.
     addition: str = ""
+    #: For ``lifetime="non_detached"``: the creating process, as ``ray_private.worker.own_process`` names it, or "" if
+    #: it is outside of Ray. The object is deleted when that process ends.
+    ends_with: str | None = None
+    #: Whether the ensemble has no archive, so that the processes of all other clusters are known to have ended.
+    is_only_cluster: bool = False
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -621,7 +626,7 @@ class Keeping(IntEnum):
     GIVES = 1
     #: Remove the references: the process has no handles any more.
     LETS_GO = 2
-    #: Keep the objects until they are deleted explicitly.
+    #: Keep the objects until they are deleted explicitly; or, with ``Keep.job``, until that job has ended.
     FOR_GOOD = 3
     #: Move the references of the process's previous session to its new session.
     GOES_ON = 4
@@ -644,6 +649,14 @@ class Keep(_Command, frozen=True, array_like=True, tag=17):
     what: Keeping
     holds: tuple[HandleRef, ...] = ()
     last_session: int = 0
+    #: The process's job, as in ``Creator``. Without one, an object that would be kept for the job is kept for good.
+    job: str = ""
+
+
+class Ended(_Command, frozen=True, array_like=True, tag=52):
+    """Drop what these Ray jobs and processes have kept alive, named as in ``Keep.job`` and ``Create.ends_with``."""
+
+    names: tuple[str, ...]
 
 
 class SetLease(_Command, frozen=True, array_like=True, tag=30):
@@ -708,6 +721,7 @@ Command = Union[
     DescribeObject,
     EndSession,
     Keep,
+    Ended,
     Resume,
     DiscardCalls,
     Reinstate,

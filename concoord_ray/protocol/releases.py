@@ -55,6 +55,10 @@ ADDITIONS: dict[str, Addition] = {
     "Call.addition": Addition("0.4.0", ""),
     "Create.creator": Addition("0.4.0", ""),
     **{f"{each}.site": Addition("0.4.0", "") for each in ("Delete", "EndSession", "Reinstate", "Resume", "Upgrade")},
+    "Create.ends_with": Addition("0.4.0", 'A name with lifetime="non_detached"'),
+    "Create.is_only_cluster": Addition("0.4.0", ""),
+    "Ended": Addition("0.4.0", "Deleting the objects of a job that has ended"),
+    "Keep.job": Addition("0.4.0", ""),
     "DescribeObject.object_id": Addition("0.4.0", "Inspecting an object by its id"),
     "ListObjects.details": Addition("0.4.0", "'concoord ls --all'"),
 }

@@ -1,8 +1,8 @@
 """Everything that the package assumes about Ray beyond its public interface. No other module relies on these things.
 
 ``worker`` has what concerns one process: its connection, its tasks and its ObjectRefs. ``cluster`` has what concerns
-nodes, their processes, jobs and the GCS, and ``shutdown`` the end of a driver. ``self_test`` tries each capability
-once, so that a user is told what is lost.
+nodes, their processes, jobs and the GCS, ``actor_handles`` the handles of actors, and ``shutdown`` the end of a driver.
+``self_test`` tries each capability once, so that a user is told what is lost.
 
 The docstring of each function ends with "If Ray's internals change:", which says how it goes on without the private
 name: by public names, or by reporting that it cannot do the work. Elsewhere ruff refuses Ray's private modules

@@ -135,6 +135,41 @@ def knows_job_variables() -> bool:
     return of_config in JOB_VARIABLES and find("ray._private.ray_constants", UV_VARIABLE) is not None
 
 
+#: The detached actors of these packages serve all jobs. They have no user's handles, and keep no job from ending.
+_SERVICES = ("concoord_ray.", "ray.data.", "ray.train.", "ray.util.collective.")
+
+
+def ended_among(names: list[str]) -> list[str]:
+    """Return those that have ended for certain, of jobs and processes as ``worker.own_job`` and ``own_process`` give.
+
+    A job has ended when its driver and all of its actors have. A detached actor may have handles that it has never
+    used, or get them from a waiting call, or anew at a restart.
+
+    If Ray's internals change: return none. An unnamed object that a job has passed on then exists until it is deleted.
+    """
+
+    def has_ended(_session: str, job_id: str, worker_id: str = "") -> bool:
+        if worker_id and (found := tables.get_worker_info(find("ray", "WorkerID").from_hex(worker_id))):
+            worker = messages.WorkerTableData.FromString(found)
+            lost = [node["NodeID"] for node in find("ray", "nodes")() if not node["Alive"]]
+            return not worker.is_alive or worker.worker_address.node_id.hex() in lost
+        return job_id in without_driver and not any(
+            actor.state != actor.DEAD
+            and not actor.function_descriptor.python_function_descriptor.module_name.startswith(_SERVICES)
+            for found in tables.get_actor_table(find("ray", "JobID").from_hex(job_id), None)
+            for actor in [messages.ActorTableData.FromString(found)]
+        )
+
+    try:
+        jobs = find("ray._private.state", "state.job_table")() if names else ()
+        without_driver = {job["JobID"] for job in jobs if job["IsDead"]}
+        tables = find("ray._private.state", "state._connect_and_get_accessor")()
+        messages = find("ray.core.generated", "gcs_pb2")
+        return [name for name in names if has_ended(*name.split("/"))]
+    except signs_of_change():
+        return []
+
+
 # Ray's processes on this machine.
 
 _GCS = "--gcs-address="

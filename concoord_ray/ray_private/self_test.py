@@ -107,6 +107,11 @@ def _counts_handles() -> bool:
     return probe.is_counted and knows_restarts and worker.before_disconnect(lambda: None)
 
 
+def _sees_ends() -> bool:
+    process = worker.own_process()
+    return process not in cluster.ended_among([worker.own_job(), process])
+
+
 def _hears_of_drops() -> bool:
     dropped, ended = threading.Event(), threading.Event()
     kept = ray.put(None)  # Ray's core would end this process if the ref were gone before it has read the value.
@@ -161,6 +166,7 @@ _TRIALS: dict[Callable[[], object], str] = {
     disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
     _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
+    _sees_ends: "an object that should end with its job exists until it is deleted",
     _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",
     _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",
     lambda: cluster.draining_nodes() is not None: "members leave a node in advance only after 'concoord drain'",

@@ -13,6 +13,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -31,11 +32,15 @@ logger = logging.getLogger(__name__)
 
 #: The namespace of the package's records in Ray's key-value store.
 _NAMESPACE = "concoord"
+_OURS = "concoord_ray."
 _WORKER = "ray._private.worker"
 #: The function at the bottom of the stack of a worker's main thread: its module and name.
 _LOOP = (_WORKER, "main_loop")
 #: The functions that pickle for Ray, the innermost first.
 _PICKLING = ["dump", "dumps", "_serialize_to_pickle5"]
+#: The same for the code of a remote function or an actor class, and the modules that call the outermost of these.
+_PICKLING_CODE = ["dump", "dumps", "pickle_dumps"]
+_EXPORTING = ("ray.remote_function", "ray._private.function_manager")
 #: The method that registers a callback for when an ObjectRef goes out of scope.
 _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
@@ -75,6 +80,22 @@ def own_job() -> str:
     Job ids repeat in every cluster, so the name is "session/id", with the name of the cluster's Ray session.
     """
     return "" if is_forked() else _job_of(worker_id())
+
+
+def own_process() -> str:
+    """Return the name of this process, "session/job id/worker id"; empty if ``own_job`` is.
+
+    Through Ray Client the worker's id is empty, and the process counts as ended with its job. From now on Ray does not
+    stop this process for being an idle worker, just as if it had created an actor.
+    """
+    if (job := own_job()) and is_worker():
+        _owned_ref()
+    return job and f"{job}/{'' if is_ray_client() else worker_id().hex()}"
+
+
+@functools.cache
+def _owned_ref() -> ray.ObjectRef[None]:
+    return ray.put(None)
 
 
 @functools.lru_cache(maxsize=1)
@@ -219,17 +240,32 @@ def counts_references() -> bool:
             return False
     except signs_of_change():
         return False
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("concoord_ray."):
-        frame = frame.f_back
-    picklers = [] if frame is None else [frame, frame.f_back, frame.f_back and frame.f_back.f_back]
-    if [each and each.f_code.co_name for each in picklers] != _PICKLING:
+    frames = _calling_frames()
+    if [each.f_code.co_name for each in frames[:3]] != _PICKLING:
         return False  # User code, called by Ray's pickler, makes a pickle of its own.
-    while frame is not None:
+    for frame in frames:
         if frame.f_code.co_name == creates_actor and isinstance(frame.f_locals.get("self"), ray.actor.ActorClass):
             return frame.f_locals.get("max_restarts") == 0
-        frame = frame.f_back
     return True
+
+
+def stays_in_job() -> bool:
+    """Return whether the calling thread pickles for Ray itself: arguments, a value, or the code of a task or an actor.
+
+    Ray drops such a pickle at the latest when the job has ended, whether or not it counts the refs in it.
+
+    If Ray's internals change: return False. An unnamed object that a task has as a global then exists until it is
+    deleted.
+    """
+    frames = _calling_frames()
+    names = [each.f_code.co_name for each in frames[:3]]
+    return names == _PICKLING or (names == _PICKLING_CODE and frames[3].f_globals.get("__name__") in _EXPORTING)
+
+
+def _calling_frames() -> list[FrameType]:
+    """Return the frames of this thread from the one that has called into this package, outwards."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+    return list(itertools.dropwhile(lambda each: str(each.f_globals.get("__name__")).startswith(_OURS), frames))
 
 
 def new_token(dropped: Callable[[], None]) -> ray.ObjectRef[bytes] | None:

@@ -40,7 +40,8 @@ class Options(TypedDict, total=False):
     #: If an object called ``name`` exists, use it unchanged. A warning is issued if the object has another version of
     #: this class, or was created with other arguments. If the object has a different class, ObjectExists is raised.
     get_if_exists: bool
-    #: "detached" keeps even an object without a name until it is deleted.
+    #: "detached" keeps even an object without a name until it is deleted. "non_detached" deletes an object with a
+    #: name when the process that has created it ends, whoever else uses it.
     lifetime: Literal["detached", "non_detached"] | None
     #: The name of the ensemble that keeps the object. ``keyed()`` also takes a list, and spreads the keys over these.
     ensemble: str | Sequence[str] | None

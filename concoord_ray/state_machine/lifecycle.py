@@ -17,6 +17,7 @@ from concoord_ray.errors import (
     ProtocolViolation,
 )
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.callers import Creator, cluster_of
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
     RULES_0_1,
@@ -24,6 +25,7 @@ from concoord_ray.protocol.commands import (
     Construct,
     Create,
     Delete,
+    Ended,
     FaultKind,
     FaultRecord,
     Keep,
@@ -66,6 +68,8 @@ class Lifecycle:
     def create(self, session: Session, seq: int, command: Create) -> Answer:
         """Create an object. With ``command.get_if_exists``, return the object of that name and class if it exists."""
         state = self._calls.state
+        if state.non_detached:
+            self._free_name(command)
         object_id, method = state.objects.next_id, f"{command.class_name}.__init__"
         mark(object_id, method, FaultKind.CONSTRUCTOR)
         answer = self._create(session, seq, command)
@@ -174,15 +178,40 @@ class Lifecycle:
         if what is Keeping.LETS_GO:
             self._collect(keepers.let_go(session, holds))
         elif what is Keeping.FOR_GOOD:
-            keepers.forget([hold.object_id for hold in holds])
+            keepers.keep_for(command.job, [hold.object_id for hold in holds])
         elif what is Keeping.GOES_ON:
             keepers.move(command.last_session, session)
+            owned = self._calls.state.non_detached
+            owned |= {each: (session, name) for each, (last, name) in owned.items() if last == command.last_session}
         else:
-            keepers.add(session, holds, is_giving=what is Keeping.GIVES)
+            keepers.add(session, holds, command.job, is_giving=what is Keeping.GIVES)
 
     def process_ended(self, session_id: int) -> None:
-        """Delete the nameless objects that only the process of this session had handles of."""
-        self._collect(self._calls.state.keepers.end(session_id))
+        """Delete the objects that end with the process of this session, or that only it had handles of."""
+        state = self._calls.state
+        for object_id in [each for each, (session, _) in state.non_detached.items() if session == session_id]:
+            self.delete(Delete(object_id))
+        self._collect(state.keepers.end(session_id))
+
+    def ended(self, command: Ended) -> Answer:
+        """Delete the objects that end with these processes, or that only these jobs had handles of."""
+        state = self._calls.state
+        for object_id in [each for each, (_, name) in state.non_detached.items() if name in command.names]:
+            self.delete(Delete(object_id))
+        self._collect([object_id for name in command.names for object_id in state.keepers.end_job(name)])
+        return value(None)
+
+    def _free_name(self, command: Create) -> None:
+        """Delete the object that has the wanted name, if it should have ended with a process of a former cluster.
+
+        Nobody reports such an end. With an archive that cluster may still run, so the process's session must be gone.
+        """
+        state = self._calls.state
+        existing, here = state.objects.find(command.name or ""), cluster_of((command.creator or Creator()).job)
+        if existing is not None and existing.object_id in state.non_detached and here:
+            session, name = state.non_detached[existing.object_id]
+            if cluster_of(name) not in ("", here) and (command.is_only_cluster or session not in state.sessions):
+                self.delete(Delete(existing.object_id))
 
     def _create(self, session: Session, seq: int, command: Create) -> Answer:
         calls, objects = self._calls, self._calls.state.objects
@@ -199,7 +228,9 @@ class Lifecycle:
         answer = objects.create(context, command)
         error = self.after_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
         if error is None and command.name is None:
-            calls.state.keepers.begin(session.id, context.object_id)
+            calls.state.keepers.begin(session.id, context.object_id, (command.creator or Creator()).job)
+        elif error is None and command.ends_with is not None:
+            calls.state.non_detached[context.object_id] = session.id, command.ends_with
         return error or answer
 
     def after_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
@@ -346,6 +377,7 @@ class Lifecycle:
             if (info := state.objects.info(object_id)) is not None and info.key_text:
                 self._forget_key(info)
             state.rounds.pop(object_id, None)
+            state.non_detached.pop(object_id, None)
             if state.objects.delete(object_id):
                 deleted.add(object_id)
         if deleted:

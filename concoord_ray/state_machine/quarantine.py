@@ -256,6 +256,8 @@ class Quarantines:
             return None
         if isinstance(command, Create):
             involved.append(objects.reserve(command))
+            if command.ends_with is not None:
+                self._calls.state.non_detached[involved[-1]] = entry.session, command.ends_with
         elif isinstance(command, Construct):
             objects.next_id += 1  # It used up an id when it first ran, and later objects must get the same ids again.
         fault = fault or kept[0].fault

@@ -27,7 +27,7 @@ from concoord_ray.state_machine.tables.families import Rounds
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Stub
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
-from concoord_ray.state_machine.tables.sessions import Answer, EndedSessions, Keepers, RevocableGrant, Session
+from concoord_ray.state_machine.tables.sessions import Answer, EndedSessions, Keeper, Keepers, RevocableGrant, Session
 
 #: The id of an object, and the index of a target in the data of that object's group.
 TargetKey = tuple[int, int]
@@ -108,6 +108,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     unchecked: dict[int, SlotReplies] = {}
     #: The ``Batch.horizon_ns`` that came with the last stamp.
     horizon_ns: int | None = None
+    #: For each named object that ends with its creator: the latest session of that process, and ``Create.ends_with``.
+    non_detached: dict[int, tuple[int, str]] = {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True):
@@ -132,7 +134,8 @@ class StoredState(_PlainState, kw_only=True):
     ended_sessions: tuple[dict[int, tuple[Ranges, Ranges]], bool] = msgspec.field(default_factory=lambda: ({}, False))
     #: The ended sessions that held nothing and waited for nothing.
     idle_sessions: list[int] = []
-    keepers: tuple[list[int], list[tuple[int, HandleRef, bool]]] = msgspec.field(default_factory=lambda: ([], []))
+    keepers: tuple[list[int], list[tuple[Keeper, HandleRef, bool]]] = msgspec.field(default_factory=lambda: ([], []))
+    keepers_jobs: dict[int, str] = {}
     #: Each timer with its deadline, in the order in which they come due.
     timers: list[tuple[int, TargetKey]] = []
     #: The grants of parked calls, each list with the session and seq of its call.
@@ -220,6 +223,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             ended_sessions=self.ended_sessions.stored(),
             idle_sessions=list(self.ended_sessions.idle),
             keepers=self.keepers.stored(),
+            keepers_jobs=self.keepers.jobs,
             timers=[(each.deadline_ns or 0, key_of(each)) for each in self.timers.live()],
             grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
             keys=list(self.keys),
@@ -245,7 +249,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             timers.set(timer)
         ended.restore(*stored.ended_sessions)
         ended.idle = dict.fromkeys(stored.idle_sessions)
-        keepers.restore(*stored.keepers)
+        keepers.restore(*stored.keepers, stored.keepers_jobs)
         n_parked_in = Counter(object_id for each in stored.sessions for object_id, _ in each.parked.values())
         state = cls(
             **_plain_fields(stored),

@@ -49,6 +49,7 @@ from concoord_ray.protocol.commands import (
     Create,
     Delete,
     DiscardCalls,
+    Ended,
     EndSession,
     EndTask,
     EndWait,
@@ -140,6 +141,7 @@ class StateMachine:
             LinkShards: lambda _session, _seq, command: lifecycle.link_shards(command),
             Upgrade: lambda _session, _seq, command: lifecycle.upgrade(command),
             Delete: lambda _session, _seq, command: lifecycle.delete(command),
+            Ended: lambda _session, _seq, command: lifecycle.ended(command),
             Reinstate: lambda _session, _seq, command: lifecycle.reinstate(command),
             Resume: lambda _session, _seq, command: quarantines.resume(command.object_id),
             DiscardCalls: lambda _session, _seq, command: value(quarantines.discard_calls(command.object_id)),
@@ -597,6 +599,7 @@ class StateMachine:
         if ensemble != state.ensemble:
             for session in state.sessions.values():
                 session.ttl_ns = 0
+            state.keepers.keep_all()
             gap = zlib.crc32(ensemble.encode()) % (LOST_TOKENS // 2)
             state.objects.next_id = max(state.objects.next_id, token_floor(generation)) + gap
             state.last_token += LOST_TOKENS

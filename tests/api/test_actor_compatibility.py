@@ -31,7 +31,7 @@ def test_every_option_of_rays_actors_is_known() -> None:
         ({"num_cpus": 4}, "Remove it"),
         ({"runtime_env": {"pip": ["x"]}}, r"init\(runtime_env"),
         ({"scheduling_strategy": "SPREAD"}, "label_selector"),
-        ({"name": "a", "lifetime": "non_detached"}, "concoord.delete"),
+        ({"lifetime": "forever"}, '"detached" or "non_detached"'),
         ({"namespace": "a/b"}, "no '/'"),
     ],
 )

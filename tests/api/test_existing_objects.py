@@ -15,6 +15,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.api import decorator
+from concoord_ray.config import Config
 from tests.state_machine.log import Log, result
 
 
@@ -22,8 +23,9 @@ from tests.state_machine.log import Log, result
 def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     """An ensemble in this process."""
     caller = Log().open()
-    client = SimpleNamespace(call=lambda command: result(caller.ask(command)))
-    connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here"))
+    tracker = SimpleNamespace(note_task=lambda _: None)
+    client = SimpleNamespace(call=lambda command: result(caller.ask(command)), tracker=tracker)
+    connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here", config=Config()))
     monkeypatch.setattr(decorator, "attach_or_init", lambda _: connection)
     monkeypatch.setattr(decorator, "_warn_of_libraries", lambda *_: None)
 

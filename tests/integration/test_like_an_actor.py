@@ -11,7 +11,9 @@ import gc
 import os
 import signal
 import time
+import warnings
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,9 +22,12 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
+from concoord_ray.api.ensemble import list_details
 from concoord_ray.caller.ensemble_connection import connection_to
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.drivers import Drivers
 from tests.integration.waiting import until
-from tests.support.ray_private import is_actor_dead, is_in_object_store
+from tests.support.ray_private import id_of_actor, is_actor_dead, is_in_object_store
 
 pytestmark = [pytest.mark.ray]
 
@@ -41,8 +46,8 @@ class OutOfStock(Exception):
 class Shelf:
     """The methods that both classes have in common."""
 
-    def __init__(self) -> None:
-        self.items: list[Any] = []
+    def __init__(self, *items: Any) -> None:
+        self.items = list(items)
 
     def add(self, item: Any) -> None:
         self.items.append(item)
@@ -52,6 +57,12 @@ class Shelf:
 
     def pop(self) -> Any:
         return self.items.pop()
+
+    def tally(self) -> dict[Any, int]:
+        return {item: self.items.count(item) for item in self.items}
+
+    def ask_last(self) -> None:
+        self.items[-1].all.options().remote()
 
     def zeros(self, size: int) -> bytes:
         return bytes(size)
@@ -105,10 +116,15 @@ class Kind(NamedTuple):
     shelf: Any
     #: A shelf without methods that wait. As an actor it is not async, so that Ray promises an order.
     plain: Any
+    #: The ensemble of a replicated class.
+    ensemble: str = "default"
+    #: Some programs call this at their most delicate moment.
+    disturb: Callable[[], object] = lambda: None
 
 
 ACTORS = Kind(ray.remote(num_cpus=0)(ActorShelf), ray.remote(num_cpus=0)(Shelf))
-REPLICATED = Kind(concoord.replicated(ReplicatedShelf), concoord.replicated(ReplicatedShelf))
+_replicated = concoord.replicated(determinism="ignore")(ReplicatedShelf)  # The check would warn of ``ask_last``.
+REPLICATED = Kind(_replicated, _replicated)
 Program = Callable[[Kind], Any]
 
 
@@ -278,6 +294,111 @@ def the_returned_ref_of_a_call_that_would_hold_something(kind: Kind) -> Any:
     return outcome(ref)
 
 
+NIGHTLY = """
+import signal
+from tests.integration.test_like_an_actor import ACTORS, REPLICATED, identify
+plain = ACTORS.plain if is_actor else REPLICATED.plain.options(ensemble=ensemble)
+own = plain.remote()
+if is_stopped:
+    user = ACTORS.plain.remote(own)
+    ray.get(user.all.remote())
+else:
+    ray.get(ray.remote(num_cpus=0)(lambda: ray.get(own.add.remote("row"))).remote())
+seen = plain.options(name=f"seen {is_stopped}", namespace="nightly", lifetime="non_detached").remote()
+ray.get(seen.add.remote("row"))
+print(identify(own), identify(seen))
+if is_stopped:
+    signal.pause()
+"""
+
+
+def identify(shelf: Any) -> Any:
+    return shelf.concoord_info().object_id if isinstance(shelf, Handle) else id_of_actor(shelf)
+
+
+def is_gone(kind: Kind, known_as: str) -> bool:
+    if kind is ACTORS:
+        return is_actor_dead(known_as)()
+    return int(known_as) not in [each.object_id for each in list_details(kind.ensemble)]
+
+
+@alike(([False] * 2, [True] * 4))
+def what_a_job_makes_for_itself_ends_with_it(kind: Kind) -> Any:
+    """One job has a handle as a global of a task. The other passes it to an actor, and is stopped. Both have a name."""
+    with Drivers(ray.get_runtime_context().gcs_address) as drivers:
+        ending, stopped = (
+            drivers.start(NIGHTLY, is_actor=kind is ACTORS, ensemble=kind.ensemble, is_stopped=each)
+            for each in (False, True)
+        )
+        made = [*ending.line().split(), *stopped.line().split()]
+        ending.finish()
+        until(lambda: is_gone(kind, made[1]))
+        while_running = [is_gone(kind, each) for each in made[2:]]
+        kind.disturb()
+        stopped.end(signal.SIGTERM)
+        return while_running, [until(partial(is_gone, kind, each)) for each in made]
+
+
+@alike((["row"], True))
+def a_name_that_is_not_detached_ends_with_the_process_that_created_it(kind: Kind) -> Any:
+    def create(plain: Any) -> Any:
+        seen = plain.options(name="of a task", lifetime="non_detached").remote("row")
+        return seen, os.getpid()
+
+    seen, pid = get(in_task(create, kind.plain))
+    kind.disturb()
+    time.sleep(2 * NOTICED_S)  # The worker is idle by now, and no gateway watches it.
+    items = get(seen.all.remote())
+    os.kill(pid, signal.SIGKILL)
+    return items, until(partial(is_gone, kind, str(identify(seen))))
+
+
+# Handles of actors.
+
+
+@alike(({"a": 3, "b": 2}, [["a"], ["b"]], True, True))
+def the_handle_of_an_actor_is_an_argument_an_attribute_a_key_and_a_result(kind: Kind) -> Any:
+    first, second = ACTORS.plain.remote("a"), ACTORS.plain.remote("b")
+    shelf = kind.plain.remote(first, second)
+    get([shelf.add.remote(ray.put(first)), in_task(lambda shelf, each: get(shelf.add.remote(each)), shelf, second)])
+    kind.disturb()
+    get(shelf.add.remote(get(shelf.all.remote())[0]))
+    tally = get(shelf.tally.remote())
+    in_a_task = get(in_task(lambda tally: [get(each.all.remote()) for each in tally], shelf.tally.remote()))
+    counts = {get(each.all.remote())[0]: count for each, count in tally.items()}
+    return counts, in_a_task, list(tally) == [first, second], isinstance(tally.popitem()[0], ray.actor.ActorHandle)
+
+
+@alike(("ActorDiedError", "beside"))
+def the_handle_of_a_dead_actor_fails_only_when_it_is_called(kind: Kind) -> Any:
+    server = ACTORS.plain.remote()
+    shelf = kind.plain.remote(server, "beside")
+    get([server.all.remote(), shelf.all.remote()])
+    ray.kill(server)
+    until(is_actor_dead(server))
+    kind.disturb()
+    found, beside = get(shelf.all.remote())
+    return outcome(found.all.remote()), beside
+
+
+@differs(actor=None, replicated="RuntimeError", documented_as="make the call in the caller")
+def a_method_calls_an_actor(kind: Kind) -> Any:
+    server = ACTORS.plain.remote()
+    return outcome(kind.plain.remote(server).ask_last.remote())
+
+
+@differs(actor=[[]] * 3, replicated=["ActorDiedError"] * 3, documented_as="does not keep its actor alive")
+def the_last_handle_of_an_actor_is_a_stored_one(kind: Kind) -> Any:
+    servers = [ACTORS.plain.remote() for _ in range(3)]
+    shelf = kind.plain.remote(servers[0])
+    get(shelf.add.remote(ray.put(servers[1])))
+    get(in_task(lambda shelf, server: get(shelf.add.remote(server)), shelf, servers[2]))
+    found, deaths = get(shelf.all.remote()), list(map(is_actor_dead, servers))
+    del servers
+    pause() if kind is ACTORS else until(lambda: all(is_dead() for is_dead in deaths))
+    return [outcome(each.all.remote()) for each in found]
+
+
 # Order.
 
 
@@ -395,3 +516,52 @@ def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.Mo
     connection_to(ensemble.name).needs_gateway.clear()  # As in a new driver.
     assert (case.program(ACTORS), case.program(REPLICATED)) == (case.of_actor, case.of_replicated)
     assert case.documented_as in (Path(__file__).parents[2] / "docs" / "from-ray.md").read_text()
+
+
+@pytest.mark.slow
+def test_outcomes_during_a_change_of_leader(own_ensemble: MakeEnsemble) -> None:
+    ensemble = own_ensemble()
+
+    def kill_leader() -> None:
+        leader = until(lambda: status.leader if (status := ensemble.status()).is_ready else None)
+        assert leader.pid is not None
+        os.kill(leader.pid, signal.SIGKILL)
+
+    plain = REPLICATED.plain.options(ensemble=ensemble.name)
+    cases = [case for case in CASES if "disturb" in case.program.__code__.co_names]
+    outcomes = [case.program(Kind(plain, plain, ensemble.name, kill_leader)) for case in cases]
+    assert outcomes == [case.of_replicated for case in cases] != []
+
+
+def test_handles_of_actors_in_the_shipped_objects(ensemble: concoord.Ensemble, drivers: Drivers) -> None:
+    """Ray's own handle of an ended job cannot even be unpickled."""
+    server = ACTORS.plain.remote("here")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        servers = concoord.Map.options(name="servers").remote({server: [server.all]})
+        ((found, (method,)),) = servers.items()
+        concoord.Map.options(name="servers", get_if_exists=True).remote({found: [server.all]})
+    assert get([found.all.remote(), method.remote()]) == [["here"]] * 2
+    queue = concoord.Queue.remote()
+    for each in (server, found):
+        queue.put.options(idempotency_key="once")(each)
+    assert (queue.qsize(), asyncio.run(queue.get.aio())) == (1, server)
+    source = """
+        from tests.support.ray_private import id_of_actor
+        own = ray.remote(num_cpus=0)(type("Own", (), {"all": lambda self: []})).remote()
+        concoord.get("servers").set("ended", own)
+        print(id_of_actor(own))
+        ray.shutdown()
+        ray.init(address=address)
+        try:
+            concoord.get("servers").set("stale", own)
+        except TypeError as error:
+            print(error)
+        """
+    known_as, error = drivers.run(source, address=ray.get_runtime_context().gcs_address)
+    assert "from before ray.shutdown()" in error
+    until(is_actor_dead(known_as))
+    ended = dict(servers.items())["ended"]
+    assert outcome(ended.all.remote()) == "ActorDiedError"
+    assert servers.remove_if_same("ended", ended)
+    concoord.delete(servers)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pickle
 import signal
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -136,7 +137,7 @@ def test_an_async_actor_can_await_a_result_with_an_unnamed_object() -> None:
 
 
 def test_a_restarted_actor_keeps_an_unnamed_object() -> None:
-    """Ray unpickles its arguments again for each restart. So such an object lives until it is deleted."""
+    """Ray unpickles its arguments again for each restart. So such an object lives as long as its job."""
     tally = Tally.remote()
     after, keeper = weak_handle(tally), Keeper.options(max_restarts=1, max_task_retries=1).remote(tally)
     del tally
@@ -248,3 +249,43 @@ def test_unnamed_objects_are_deleted_when_their_driver_ends(drivers: Drivers) ->
         info = msgspec.structs.replace(tally._info, object_id=object_id)
         after: Handle[Any] = Handle(tally._ensemble_name, tally._ensemble, info)
         until(lambda: not still_exists(after))  # noqa: B023  # It is called at once.
+
+
+@pytest.mark.slow
+def test_the_end_of_a_job_deletes_nothing_that_another_can_reach(drivers: Drivers, tmp_path: Path) -> None:
+    """No receiver calls its handle before the job is killed, and the second job's handles are globals of a task."""
+    of_this_job = Keeper.options(name="of another job", namespace="unnamed").remote()
+    source = """
+        import pickle, signal
+        from tests.integration.samples import Tally
+        from tests.integration.test_object_lifetime import Keeper
+        tallies = [Tally.remote() for _ in range(1 if is_detached else 4)]
+        if is_detached:
+            options = {"name": "detached", "namespace": "unnamed", "lifetime": "detached", "max_restarts": 1}
+            ray.get(Keeper.options(**options, max_task_retries=1).remote(tallies[0]).pid.remote())
+        else:
+            ray.get(ray.get_actor("of another job", namespace="unnamed").take.remote(tallies[0]))
+            ray.get(ray.remote(num_cpus=0)(lambda: open(path, "wb").write(pickle.dumps(tallies[1]))).remote())
+            concoord.Map.options(name="stored tallies").remote({"one": tallies[2]})
+        print(*(each._info.object_id for each in tallies))
+        signal.pause()
+        """
+    tally, path = Tally.remote(), tmp_path / "handle"
+    jobs = [drivers.start(source, is_detached=each, path=str(path)) for each in (True, False)]
+    infos = [msgspec.structs.replace(tally._info, object_id=int(each)) for job in jobs for each in job.line().split()]
+    detached, elsewhere, _, _, own = (Handle[Any](tally._ensemble_name, tally._ensemble, info) for info in infos)
+    for job in jobs:
+        job.kill()
+    until(lambda: not still_exists(own))
+    keeper = ray.get_actor("detached", namespace="unnamed")
+    os.kill(ray.get(keeper.pid.remote(), timeout=60), signal.SIGKILL)
+    assert ray.get([keeper.use.remote(), of_this_job.use.remote()], timeout=60) == [1, 1]
+    assert (pickle.loads(path.read_bytes()).increment(), concoord.get("stored tallies").get("one").increment()) == (
+        1,
+        1,
+    )
+    ray.kill(keeper)
+    ray.get(of_this_job.drop.remote(), timeout=60)
+    until(lambda: not still_exists(detached) and not still_exists(elsewhere))
+    concoord.delete("stored tallies")
+    concoord.delete(pickle.loads(path.read_bytes()))

@@ -158,7 +158,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
         "another process",
         "keeps its CPU",
     )
-    of_signatures += ("compiled to C", "is copied", "concoord drain", "--address", "Ray Client")
+    of_signatures += ("compiled to C", "is copied", "concoord drain", "--address", "Ray Client", "with its job")
     of_names = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
     for how, expected in (("signatures", of_signatures), ("removed", of_names)):
         losses = ray.get(actor.losses.remote(CHANGE, how), timeout=120)

@@ -27,6 +27,13 @@ ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
     with pytest.raises(concoord.OtherVersion, match="'old' has 0.3.0"):
         refused("old")
+with pytest.raises(concoord.OtherVersion, match="non_detached"):
+    concoord.Set.options(ensemble="old", name="seen", lifetime="non_detached").remote()
+servers, server = concoord.Map.options(ensemble="old").remote(), ray.remote(type("Server", (), {})).remote()
+servers["an item"] = server
+with pytest.raises(Exception, match="ActorHandle is from a later release"):
+    servers[server] = "a key"
+assert servers.items() == [("an item", server)]
 """
 OWN_PACKAGE = """
 import sys, ray, concoord_ray as concoord

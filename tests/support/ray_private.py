@@ -22,6 +22,7 @@ __all__ = [
     "Cluster",
     "autoscaling_head",
     "fail_calls",
+    "id_of_actor",
     "is_actor_dead",
     "is_in_object_store",
     "keep_gcs_on_disk",
@@ -56,9 +57,14 @@ def fail_calls(percent: int) -> None:
     os.environ.update({"RAY_testing_rpc_failure": json.dumps({"CoreWorkerService.grpc_client.PushTask": failure})})
 
 
+def id_of_actor(actor: Any) -> str:
+    """Return the id of a handle's actor."""
+    return str(actor._actor_id.hex())
+
+
 def is_actor_dead(actor: Any) -> Callable[[], bool]:
-    """Return a function that tells whether an actor is dead, and that does not keep the actor alive."""
-    actor_id = actor._actor_id.hex()
+    """Return a function that tells whether an actor, given by handle or id, is dead. It keeps no actor alive."""
+    actor_id = actor if isinstance(actor, str) else id_of_actor(actor)
     return lambda: bool(ray._private.state.actors(actor_id)["State"] == "DEAD")
 
 

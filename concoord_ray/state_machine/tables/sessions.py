@@ -201,6 +201,10 @@ class Session:
         return None if answer is None else Reply(self.id, seq, answer.outcome, answer.payload)
 
 
+#: A session, by its id, or a job, by its name.
+Keeper = int | str
+
+
 class Keepers:
     """Counts the references from sessions to unnamed objects, which are deleted when their last handle is gone.
 
@@ -210,28 +214,35 @@ class Keepers:
 
     A process is *giving* a handle while it sends the handle to other processes. Only the giver keeps the object alive
     until the receivers report their own references. If the giver dies before it reports that it has finished, nobody
-    knows whether a receiver has the handle. The object then becomes permanent.
+    knows whether a receiver has the handle. The giver's job then gets a reference, until that job has ended too. If
+    the job is unknown, the object becomes permanent.
+
+    A session that expires keeps its references, since its process may only be paused. They go when its job has ended.
     """
 
     def __init__(self) -> None:
-        #: For each session: its references, and whether it is giving each handle to other processes.
-        self._of_session: dict[int, dict[HandleRef, bool]] = {}
+        #: The job of each session that has references, if it is known.
+        self.jobs: dict[Any, str] = {}
+        #: For each session or job: its references, and whether it is giving each handle to other processes.
+        self._of_session: dict[Keeper, dict[HandleRef, bool]] = {}
         #: For each counted object: (session, number) of its references.
-        self._on_object: dict[int, dict[tuple[int, int], None]] = {}
+        self._on_object: dict[int, dict[tuple[Keeper, int], None]] = {}
 
     def __len__(self) -> int:
         return len(self._on_object)
 
-    def stored(self) -> tuple[list[int], list[tuple[int, HandleRef, bool]]]:
+    def stored(self) -> tuple[list[int], list[tuple[Keeper, HandleRef, bool]]]:
         """Return the ids of the counted objects, and all references as (session, reference, is being given)."""
         references = [
             (session, *each) for session, of_session in self._of_session.items() for each in of_session.items()
         ]
         return list(self._on_object), references
 
-    def restore(self, objects: list[int], references: list[tuple[int, HandleRef, bool]]) -> None:
-        """Replace the contents by what ``stored`` has returned."""
-        self._of_session, self._on_object = {}, {object_id: {} for object_id in objects}
+    def restore(
+        self, objects: list[int], references: list[tuple[Keeper, HandleRef, bool]], jobs: dict[int, str]
+    ) -> None:
+        """Replace the contents by what ``stored`` has returned, and ``jobs``."""
+        self._of_session, self._on_object, self.jobs = {}, {object_id: {} for object_id in objects}, jobs
         for session, reference, is_giving in references:
             self.add(session, (reference,), is_giving=is_giving)
 
@@ -239,34 +250,47 @@ class Keepers:
         """Return whether an object is permanent, or some session has a reference to it."""
         return bool(self._on_object.get(object_id, True))
 
-    def kept_by(self, session: int) -> tuple[HandleRef, ...]:
+    def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
         """Return the references of a session."""
         return tuple(self._of_session.get(session, ()))
 
-    def begin(self, session: int, object_id: int) -> None:
+    def begin(self, session: int, object_id: int, job: str) -> None:
         """Start counting the references to a new object. The session that created it has the first reference."""
         self._on_object[object_id] = {}
-        self.add(session, (HandleRef(object_id),))
+        self.add(session, (HandleRef(object_id),), job)
 
     def begin_unkept(self, object_id: int) -> None:
         """Start counting the references to a new object of which no process has a handle."""
         self._on_object[object_id] = {}
 
-    def add(self, session: int, references: Collection[HandleRef], *, is_giving: bool = False) -> None:
+    def add(
+        self, session: Keeper, references: Collection[HandleRef], job: str = "", *, is_giving: bool = False
+    ) -> None:
         """Add references of a session. References to deleted or permanent objects are ignored."""
         for reference in references:
             if reference.object_id in self._on_object:
                 self._on_object[reference.object_id][session, reference.number] = None
                 of_session = self._of_session.setdefault(session, {})
                 of_session[reference] = is_giving or of_session.get(reference, False)
+                if job:
+                    self.jobs[session] = job
+
+    def keep_for(self, job: str, objects: Collection[int]) -> None:
+        """Keep objects until a job has ended. Without a job they become permanent."""
+        if job:
+            self.add(job, list(map(HandleRef, objects)))
+        else:
+            self.forget(objects)
 
     def move(self, session: int, successor: int) -> None:
         """Move the references of a session to the next session of the same process."""
         for reference in self.kept_by(session):
-            self.add(successor, (reference,), is_giving=self._of_session[session][reference])
+            self.add(
+                successor, (reference,), self.jobs.get(session, ""), is_giving=self._of_session[session][reference]
+            )
             self._remove(session, reference)
 
-    def let_go(self, session: int, references: Collection[HandleRef]) -> list[int]:
+    def let_go(self, session: Keeper, references: Collection[HandleRef]) -> list[int]:
         """Remove references of a session. Return the ids of the objects that have lost their last reference."""
         gone = [reference for reference in references if reference in self._of_session.get(session, ())]
         for reference in gone:
@@ -278,10 +302,18 @@ class Keepers:
 
         Return the ids of the objects that have lost their last reference.
         """
-        self.forget(
-            [reference.object_id for reference in self.kept_by(session) if self._of_session[session][reference]]
-        )
+        given = [reference.object_id for reference in self.kept_by(session) if self._of_session[session][reference]]
+        self.keep_for(self.jobs.get(session, ""), given)
         return self.let_go(session, self.kept_by(session))
+
+    def end_job(self, job: str) -> list[int]:
+        """Remove all references of a job that has ended, and of its sessions. The result is as for ``end``."""
+        keepers = [job, *(session for session, its_job in self.jobs.items() if its_job == job)]
+        return [object_id for keeper in keepers for object_id in self.let_go(keeper, self.kept_by(keeper))]
+
+    def keep_all(self) -> None:
+        """Make every object permanent that has a reference, since others may have been lost with a part of the log."""
+        self.forget([object_id for object_id, references in self._on_object.items() if references])
 
     def forget(self, objects: Collection[int]) -> None:
         """Stop counting the references to these objects, because they were deleted or have become permanent."""
@@ -290,8 +322,9 @@ class Keepers:
                 self._remove(session, HandleRef(object_id, number))
             self._on_object.pop(object_id, None)
 
-    def _remove(self, session: int, reference: HandleRef) -> None:
+    def _remove(self, session: Keeper, reference: HandleRef) -> None:
         del self._on_object[reference.object_id][session, reference.number]
         del self._of_session[session][reference]
         if not self._of_session[session]:
             del self._of_session[session]
+            self.jobs.pop(session, None)

@@ -1,0 +1,60 @@
+"""Tell an ensemble which Ray jobs and processes have ended, so that it deletes the objects that they have kept.
+
+The ensemble cannot know that by itself: a silent process may only be paused, and a job may have a handle where no
+process uses it, as in the code of a task. So a process on which an object depends leaves its name, or its job's, in the
+GCS. A thread of the reconciler asks Ray about these names, and logs those that have ended.
+
+Each cluster reports only its own jobs, also as the guest of another cluster. Nobody reports those of a cluster that is
+gone, since nobody can tell it from one that is cut off.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+
+from concoord_ray.client.client import Client
+from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster.gcs import Plan
+from concoord_ray.errors import OtherVersion
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Ended
+from concoord_ray.ray_private.cluster import ended_among
+
+logger = logging.getLogger(__name__)
+
+#: The pause between two looks. Ray lists every job that it has ever run, so the pause grows with the time of a look.
+_LEAST_PAUSE_S, _MOST_PAUSE_S, _PAUSE_FACTOR = 2.0, 30.0, 20
+#: Processes of other jobs get this long, with one and the same leader, to record the handles that they have received.
+_HANDOVER_S = 5.0
+
+
+def keep_reporting(plan: Plan) -> None:
+    """Report ends until this process is killed."""
+    pause_s = _LEAST_PAUSE_S
+    while True:
+        time.sleep(pause_s)
+        try:
+            began_s = time.monotonic()
+            ended = ended_among(gcs.find_keepers(plan.name))
+            pause_s = min(max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MOST_PAUSE_S)
+            for name in ended if ended and _report(plan, ended) else ():
+                gcs.mark_keeper(plan.name, name, is_keeper=False)
+        except Exception as error:  # Ray raises various errors while its GCS is away, and there may be no leader.
+            logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
+
+
+def _report(plan: Plan, ended: list[str]) -> bool:
+    """Log that these jobs and processes have ended. Return False, and log nothing, if the leader changes meanwhile."""
+    boot = plan.boot(Role.CLIENT, 0)
+    with contextlib.closing(Client(boot, actors.RayDiscovery(boot), "the reconciler")) as client:
+        client.start()
+        client.wait_until_open(plan.config.quorum_timeout_s)
+        leader = client.tracker.leader
+        time.sleep(_HANDOVER_S)
+        if leader is None or client.tracker.leader != leader:
+            return False
+        with contextlib.suppress(OtherVersion):  # That release keeps nothing for a job.
+            client.call(Ended(tuple(ended)), timeout_s=plan.config.quorum_timeout_s)
+        return True

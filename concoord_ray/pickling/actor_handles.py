@@ -1,0 +1,102 @@
+"""Handles of Ray actors as values.
+
+The executor is not connected to Ray. So a handle travels and is stored as an ``ActorHandle`` of this module, which has
+Ray's bytes and never looks into them. A caller turns it into a handle of Ray again when it reads a result. If that is
+impossible, as for an actor of another cluster, the caller keeps the ``ActorHandle``, and only its calls fail.
+
+A stored handle does not keep its actor alive, and neither does the handle that a caller reads back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import executing
+
+
+class RayFunctions(NamedTuple):
+    """The functions of ``ray_private.actor_handles``, which this module must not import."""
+
+    fields_of: Callable[[Any], tuple[bytes, str, str, bytes]]
+    handle_of: Callable[[str, bytes], Any]
+    failed_call: Callable[[str], Any]
+
+
+#: ``api.handle`` sets this.
+of_ray: RayFunctions | None = None
+
+
+@stored("ActorHandle")
+class ActorHandle:
+    """Stands for the handle of a Ray actor. Like that, it is compared and hashed by the actor's id."""
+
+    __slots__ = ("_actor_id", "_fields")  # Any public name may be a method of the actor.
+
+    def __init__(self, actor_id: bytes, class_name: str, cluster: str, data: bytes) -> None:
+        self._actor_id = actor_id
+        self._fields = actor_id, class_name, cluster, data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ActorHandle, self._fields
+
+    def __repr__(self) -> str:
+        return f"Actor({self._fields[1]}, {self._actor_id.hex()})"
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is ActorHandle and other._actor_id == self._actor_id
+
+    def __hash__(self) -> int:
+        return int.from_bytes(self._actor_id, "big")  # The same in every process.
+
+    def __getattr__(self, name: str) -> ActorMethod:
+        if name.startswith("_"):
+            raise AttributeError(f"{name} of an actor's handle can be used only in the caller")
+        return ActorMethod(self, name)
+
+
+class ActorMethod(NamedTuple):
+    """A method of an ``ActorHandle``."""
+
+    actor: ActorHandle
+    name: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, tuple(self)
+
+    def options(self, **_: Any) -> ActorMethod:
+        """Ignore Ray's options."""
+        return self
+
+    def remote(self, *_: Any, **__: Any) -> Any:
+        """Raise RuntimeError in a replicated method. In a caller, fail as the call of a dead actor does."""
+        if executing() is not None or of_ray is None:
+            raise RuntimeError(
+                f"{self.name} of {self.actor!r} cannot be called here. A replicated method runs on every replica, and "
+                f"without Ray: return the handle, and make the call in the caller."
+            )
+        return of_ray.failed_call(f"{self.actor!r} has ended with its job, or is not in this process's Ray cluster.")
+
+    def __call__(self, *_: Any, **__: Any) -> Any:
+        """Do as ``remote`` does."""
+        return self.remote()
+
+
+def is_actor_handle(kind: type) -> bool:
+    """Return whether a class is that of Ray's handles, or ours. The ``repr`` of either identifies the actor."""
+    return kind is ActorHandle or (kind.__name__ == "ActorHandle" and kind.__module__ == "ray.actor")
+
+
+def reduce_of_ray(obj: Any) -> Any:
+    """Return how to pickle an ``ActorHandle`` or an ``ActorMethod`` of Ray."""
+    if not is_actor_handle(type(obj)):
+        state = obj.__getstate__()
+        return getattr, (state["actor"], state["method_name"])
+    return NotImplemented if of_ray is None else (ActorHandle, of_ray.fields_of(obj))
+
+
+def for_caller(actor_id: bytes, class_name: str, cluster: str, data: bytes) -> Any:
+    """Return Ray's handle for the fields of an ``ActorHandle``, or that itself if this process cannot call it."""
+    found = None if of_ray is None else of_ray.handle_of(cluster, data)
+    return ActorHandle(actor_id, class_name, cluster, data) if found is None else found
