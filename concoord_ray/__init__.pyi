@@ -89,6 +89,8 @@ from concoord_ray.protocol.snapshots import SnapshotUnusable as SnapshotUnusable
 from concoord_ray.runtime.context import key as key
 from concoord_ray.runtime.context import now as now
 from concoord_ray.runtime.context import random as random
+from concoord_ray.runtime.methods import FencedGrant as FencedGrant
+from concoord_ray.runtime.methods import Grant as Grant
 from concoord_ray.runtime.methods import blocking as blocking
 from concoord_ray.runtime.methods import gives_back as gives_back
 from concoord_ray.runtime.methods import readonly as readonly

@@ -33,7 +33,7 @@ REFERENCE = {
     "locks": (
         "Locks and permits",
         f"{CREATING.format('Lock')} [Waiting and locks](../docs/locks.md) has examples.",
-        "Lock RLock RWLock MultiLock Semaphore BoundedSemaphore RateLimiter Election lease",
+        "Lock RLock RWLock MultiLock Semaphore BoundedSemaphore Grant FencedGrant RateLimiter Election lease",
     ),
     "events": ("Events and conditions", CREATING.format("Event"), "Event Condition Barrier CountDownLatch"),
     "queues": (

@@ -35,7 +35,7 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall, current_owner, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.context_managers import MakeCall, ObjectManager, checked_timeout
-from concoord_ray.client.current_grant import before_acquire, current_block, running_blocks
+from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import KeyIterator
 from concoord_ray.client.sharded_families import in_each
@@ -65,6 +65,8 @@ R = TypeVar("R")
 
 #: A plain int, because ``&`` on an IntFlag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
+#: A further flag, which only this process has: the method's object can be acquired, so the call may mean a grant.
+_MAY_MEAN_GRANT = 1 << 29
 
 #: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
 _OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
@@ -203,7 +205,7 @@ class Method(Generic[P, R]):
         """
         owner = current_owner()
         if self._flags & TAKES:  # Here, and not in the task that awaits the call.
-            before_acquire(self._handle.concoord_connection().client, self._handle.concoord_info(), owner)
+            job_of(owner, is_acquire=True)
         return self._aio(args, kwargs, owner, calling_line() if self._flags & HAS_SITE else None)
 
     async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
@@ -298,13 +300,9 @@ class Method(Generic[P, R]):
 
         ``owner`` names the caller; by default that is the current thread or task.
         """
-        block = None
-        if not owner:
-            owner = current_owner()
-            if self._flags & TAKES:
-                block = before_acquire(client, self._handle.concoord_info(), owner)
-        if block is None and running_blocks():
-            block = current_block(client, self._handle.concoord_info(), owner, is_acquire=self._flags & TAKES != 0)
+        owner, block = owner or current_owner(), None
+        if self._flags & _MAY_MEAN_GRANT:
+            owner, block = origin_of(client, self._handle.concoord_info(), self._name, owner, self._flags)
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.note_task(owner)
         used = [] if used is None else used
@@ -315,7 +313,7 @@ class Method(Generic[P, R]):
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
         added = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
-        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block, False, added)
+        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block, False, added, True)
 
 
 class _GivingBack(Method[P, R]):
@@ -361,7 +359,10 @@ class _Iter(Method[..., Any]):
 
 def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
     kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
-    return kind(handle, name, flags)
+    info = handle.concoord_info()
+    marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may lack one of the marks.
+    has_grants = any(each & marks for each in info.methods.values())
+    return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
 
 
 class Handle(ObjectManager, Reference, Generic[T]):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
@@ -16,6 +16,7 @@ from concoord_ray.errors import NoSuchObject
 from concoord_ray.objects import PLAIN, SUBCLASSES
 from concoord_ray.objects.locks import Lock as PlainLock
 from concoord_ray.protocol.commands import BlockCalls
+from concoord_ray.runtime.methods import FencedGrant
 
 R = TypeVar("R")
 
@@ -102,7 +103,7 @@ class MultiLock(ContextManager):
         return _Given(self._first.extend_all, self._others)
 
     @property
-    def holding(self) -> ForWith:
+    def holding(self) -> Callable[..., FencedGrant]:
         """Like ``Lock.holding``, with ``timeout``, ``name`` and ``ttl``."""
         return ForWith(self, "holding", _ALL_LOCKS)
 

@@ -28,10 +28,10 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
-from concoord_ray.client.calls import TAKES, current_owner, name_callers_by, sent_arguments
+from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
 from concoord_ray.client.client import Client
 from concoord_ray.client.context_managers import MakeCall, ObjectManager
-from concoord_ray.client.current_grant import before_acquire, current_block
+from concoord_ray.client.current_grant import origin_of
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
@@ -207,9 +207,8 @@ class _ProxiedObject(NamedTuple):
 
     def command(self, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Build the ``Call`` command for a method, as a call of the current thread or task."""
-        if int(self.flags.get(method, 0)) & TAKES:
-            before_acquire(client, self.info, current_owner())
-        return self.command_of(client, current_owner(), method, args, kwargs)
+        owner, block = origin_of(client, self.info, method, current_owner(), self.info.methods.get(method, 0))
+        return replace(self.command_of(client, owner, method, args, kwargs), block=block)
 
     def command_of(
         self, client: Client, owner: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -218,9 +217,8 @@ class _ProxiedObject(NamedTuple):
         client.tracker.note_task(owner)
         info, encoded = self.info, self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()
-        block = current_block(client, info, owner, is_acquire=int(self.flags.get(method, 0)) & TAKES != 0)
         target, added = info.family or info.object_id, addition_in(info, method, kwargs)
-        return Call(target, method, owner, encoded, family_keys=keys, block=block, addition=added)
+        return Call(target, method, owner, encoded, family_keys=keys, addition=added, knows_jobs=True)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""

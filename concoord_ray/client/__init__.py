@@ -5,7 +5,7 @@
 - ``client``: the thread that runs ``call_tracker``, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
-- ``context_managers``: ``with`` statements. ``current_grant``: the blocks that a task or thread belongs to.
+- ``context_managers``: ``with`` statements and grants. ``current_grant``: the block and job that a call comes from.
 - ``watch``: the iterator over an object's changes.
 - ``pagination``: reads the lists of objects and holders, page by page.
 - ``sharded_families``: runs an operation on each shard of a family that spreads over several ensembles.

@@ -1,4 +1,4 @@
-"""``with`` statements over replicated objects, and other methods that run in the process of the caller.
+"""``with`` statements over replicated objects, grants, and other methods that run in the process of the caller.
 
 A block is entered only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's
 class declares which of its methods a block calls (``runtime.methods.with_block``).
@@ -14,6 +14,7 @@ So no frame may have the exit function in a variable: a traceback would keep the
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import logging
@@ -32,7 +33,7 @@ from typing_extensions import override
 
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.call_tracker import NO_RESULT
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall, current_owner, unpack
+from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, PendingCall, current_owner, unpack
 from concoord_ray.client.client import Client
 from concoord_ray.client.current_grant import BlockContext
 from concoord_ray.errors import (
@@ -44,9 +45,10 @@ from concoord_ray.errors import (
     Quarantined,
     SessionExpired,
 )
-from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
+from concoord_ray.protocol.releases import RELEASE, lack_of
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.signatures import seconds_of
 
@@ -59,6 +61,9 @@ MakeCall = Callable[[str, tuple[Any, ...], dict[str, Any]], Call]
 #: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
 _PLAIN_BLOCK, _FENCED_BLOCK = BlockCalls("acquire", "release"), BlockCalls("acquire_fenced", "release", "token")
 _GUARDED = int(MethodFlag.GUARDED)
+#: The errors for which a method of a grant returns True instead.
+_MEAN_TRUE = {"lost": (GrantLost,)}
+_ONCE = "A value names one grant: call holding(), read() or write() again for each."
 
 
 class Taking(NamedTuple):
@@ -93,7 +98,7 @@ class Taking(NamedTuple):
         """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
         return result is not False and not (self.calls.grant and result == 0)
 
-    def release(self, context: BlockContext, grant: Any, error: BaseException | None) -> Call:
+    def release(self, block: BlockId, grant: Any, error: BaseException | None) -> Call:
         """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
         calls = self.calls
         named = {name: self.kwargs[name] for name in calls.shared if name in self.kwargs}
@@ -101,7 +106,7 @@ class Taking(NamedTuple):
             named[calls.grant] = receipt_of(grant)
         if calls.reports_errors and error is not None:
             named.update(error=summary_of(error)[:REASON_CHARACTERS], is_interrupted=not isinstance(error, Exception))
-        return replace(self.make(calls.leave, self.args, named), block=context.id)
+        return replace(self.make(calls.leave, self.args, named), block=block)
 
     def may_have_expired(self) -> bool:
         """Return whether the grant may have ended by now: it has a time limit, or the lease was not renewed."""
@@ -133,6 +138,8 @@ class _BlockState:
     taking: Taking | None = None
     #: Whether a finalizer watches the block's exit function. That is so for a ``with`` statement.
     is_watched = False
+    #: Whether ``Grant.acquire`` has made this record. Then there is no block.
+    is_bare = False
     acquire: PendingCall
     context: BlockContext
     #: The release is prepared as soon as there is a grant. The exit function and the finalizer share this one record,
@@ -201,7 +208,9 @@ class ContextManager:
     def __enter__(self) -> Any:
         """Acquire the object, and return the result."""
         taking = self.concoord_taking()
-        block = self._entering(taking)
+        return self._enter(taking, self._entering(taking))
+
+    def _enter(self, taking: Taking, block: _BlockState) -> Any:
         try:
             taking.client.run(block.acquire)
             return self._entered(taking, block)
@@ -212,7 +221,7 @@ class ContextManager:
     def __aenter__(self) -> Coroutine[Any, Any, Any]:
         """Acquire the object without blocking the event loop, and return the result."""
         taking = self.concoord_taking()
-        return self._enter(taking, self._entering(taking))
+        return self._enter_async(taking, self._entering(taking))
 
     def _leave(self, *exception: Any, block: _BlockState) -> None:
         error = exception[1] if len(exception) > 1 else None
@@ -252,7 +261,7 @@ class ContextManager:
         __exit__ = _ExitFunction(_leave)
         __aexit__ = _ExitFunction(_leave_async)
 
-    async def _enter(self, taking: Taking, block: _BlockState) -> Any:
+    async def _enter_async(self, taking: Taking, block: _BlockState) -> Any:
         client, window = taking.client, taking.client.windows[PARKS]
         try:
             window.wait(block.acquire)
@@ -303,7 +312,7 @@ class ContextManager:
             block.acquire.has_raised = True
             within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
-        release = PendingCall(taking.release(block.context, grant, _INTERRUPTED), False, GIVES_BACK)
+        release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), False, GIVES_BACK)
         release.about = block.acquire.about
         release.session = ending.session  # In a later session it could release another caller's grant.
         if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
@@ -311,9 +320,10 @@ class ContextManager:
             block.acquire.has_raised = True
         block.release, block.grant, block.release_each = release, grant, taking.release_each
         block.acquire.is_taken = True
-        block.context.enter()
-        if not block.is_watched:
-            self._blocks.setdefault(current_owner(), []).append(block)
+        if not block.is_bare:
+            block.context.enter()
+            if not block.is_watched:
+                self._blocks.setdefault(current_owner(), []).append(block)
         return grant
 
     def _leaving(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
@@ -342,7 +352,7 @@ class ContextManager:
             block.acquire.has_raised = True  # The grant is back already. A release would add a permit.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
-            release.command = taking.release(block.context, block.grant, error)
+            release.command = taking.release(block.context.id, block.grant, error)
         block.context.leave()
         if client.is_gone:  # So are all its grants.
             block.release_each = None
@@ -373,16 +383,21 @@ class ContextManager:
                 raise LOST_BY[OutcomeUnknown](f"{self!r} may have been lost during its block. {late}") from None
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
-            text = f"{self!r} was no longer held at the end of its block: {error}"
-            if isinstance(error, SessionExpired):
-                raise LOST_BY[SessionExpired](text) from None
-            if type(error) is NoSuchObject and (error.__cause__ is None or block.release_each is not None):
-                if block.release_each is not None:
-                    block.release_each(block.grant)
-                raise LOST_BY[NoSuchObject](text) from None
-            if type(error) is RuntimeError and "is_not_held" in vars(error):
-                raise GrantLost(text) from None
+            rest = block.release_each and partial(block.release_each, block.grant)
+            _raise_if_lost(error, f"{self!r} was no longer held at the end of its block: {error}", rest)
             raise
+
+
+def _raise_if_lost(error: Exception, text: str, release_rest: Callable[[], None] | None) -> None:
+    """Raise GrantLost if a call's error shows that its grant is over. ``release_rest`` is ``Taking.release_each``."""
+    if isinstance(error, SessionExpired):
+        raise LOST_BY[SessionExpired](text) from None
+    if type(error) is NoSuchObject and (error.__cause__ is None or release_rest is not None):
+        if release_rest is not None:
+            release_rest()
+        raise LOST_BY[NoSuchObject](text) from None
+    if type(error) is RuntimeError and "is_not_held" in vars(error):
+        raise GrantLost(text) from None
 
 
 #: Stands for the exception of a block whose exit function could not run.
@@ -512,7 +527,7 @@ async def _value(predicate: Callable[[], Any]) -> Any:
 
 
 class Acquisition(ContextManager):
-    """The result of ``lock.holding(...)`` and the like, for ``with``. It can be entered again and again."""
+    """The result of ``election.leading(...)`` and the like, for ``with``. It can be entered again and again."""
 
     def __init__(self, target: object, taking: Callable[[], Taking]) -> None:
         super().__init__()
@@ -527,6 +542,138 @@ class Acquisition(ContextManager):
         return self._taking()
 
 
+def _with_aio(blocking: Callable[..., Any], aio: Callable[..., Awaitable[Any]], *args: Any) -> property:
+    """Return a method that calls ``blocking``, and has ``aio`` as an attribute, as the method of a handle has."""
+
+    def bound(grant: GrantValue) -> Any:
+        method = partial(blocking, grant, *args)
+        vars(method)["aio"] = partial(aio, grant, *args)
+        return method
+
+    return property(bound)
+
+
+class GrantValue(Acquisition):
+    """The result of ``lock.holding(...)`` and the like. ``runtime.methods.Grant`` describes it to users.
+
+    Its calls carry the ``BlockId`` of its acquire, and a lock's token. It can be entered again and again too, but then
+    names no single grant any more.
+    """
+
+    #: The record of the acquire. A pickle lacks it.
+    _block: _BlockState | None = None
+    #: The grant's id, with its holder's session; and the result of the acquire.
+    _id: BlockId | None = None
+    _result: Any = None
+    #: Whether this process has released the grant, and whether it has entered the value a second time.
+    _is_released = _is_reused = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the blocks. Another process may now release the grant, so the block's end must not be a signal."""
+        if self._block and self._id and (release := self._block.release):
+            release.command = replace(release.command, block=replace(self._id, session=0))
+        return vars(self) | {"_block": None, "_blocks": {}}
+
+    @property
+    def token(self) -> int:
+        """The fencing token."""
+        if type(self._result) is not int or self._is_reused:
+            raise AttributeError(f"A grant has a token only if it is a lock's, and was acquired once. {_ONCE}")
+        return self._result
+
+    def _acquire(self) -> bool:
+        with contextlib.suppress(CallTimeout):
+            self._enter(*self._acquiring())
+        return self._id is not None
+
+    def _acquire_async(self) -> Coroutine[Any, Any, bool]:
+        async def wait(taking: Taking, block: _BlockState) -> bool:
+            with contextlib.suppress(CallTimeout):
+                await self._enter_async(taking, block)
+            return self._id is not None
+
+        return wait(*self._acquiring())  # The holder is the task that makes the call, even if another awaits it.
+
+    def _acquiring(self) -> tuple[Taking, _BlockState]:
+        if self._id is not None:
+            raise (GrantLost if self._is_released else RuntimeError)(f"This grant was acquired already. {_ONCE}")
+        block = self._entering(taking := self._taking())
+        block.is_bare = True
+        return taking, block
+
+    @override
+    def _entered(self, taking: Taking, block: _BlockState) -> Any:
+        result, self._is_reused = super()._entered(taking, block), self._id is not None
+        if block.release is not None and not self._is_reused:
+            self._block, self._result = block, result
+            self._id = replace(block.context.id, is_exact=True, session=block.release.session)
+        return result
+
+    @override
+    def _leaving(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
+        self._is_released = self._id is not None
+        return super()._leaving(block, error)
+
+    def _call(self, method: str, flags: int, /, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.suppress(*_MEAN_TRUE.get(method, ())), self._calling(method, args, kwargs) as (taking, command):
+            return taking.client.call(command, flags=flags, about=taking.objects[0])
+        return True
+
+    async def _call_async(self, method: str, flags: int, /, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.suppress(*_MEAN_TRUE.get(method, ())), self._calling(method, args, kwargs) as (taking, command):
+            return await taking.client.call_async(command, flags=flags, about=taking.objects[0])
+        return True
+
+    acquire = _with_aio(_acquire, _acquire_async)
+    extend = _with_aio(_call, _call_async, "extend", 0)
+    lost = _with_aio(_call, _call_async, "lost", PARKS | AWAITS_LOSS)
+    release = _with_aio(_call, _call_async, "release", GIVES_BACK)
+
+    @contextlib.contextmanager
+    def _calling(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[Taking, Call]]:
+        """Give the command for a method, and raise GrantLost in place of an error that shows that the grant is over."""
+        if self._id is None or self._is_reused:
+            raise RuntimeError(f"This grant was entered twice. {_ONCE}" if self._id else "Acquire this grant first.")
+        if self._is_released:
+            raise GrantLost(f"This grant of {self!r} was released already.")
+        is_release, rest = method == "release", None
+        if is_release and (args or kwargs):
+            raise TypeError("release() of a grant takes no arguments: it releases all of the grant")
+        try:
+            taking = self._taking()
+            if taking.release_each is not None:
+                rest = partial(taking.release_each, self._result) if is_release else lambda: None
+            if is_release:
+                command = taking.release(self._id, self._result, None)
+            else:
+                named = {**kwargs, "token": self._result} if taking.calls.grant else kwargs
+                command = taking.make(f"{method}_all" if taking.args else method, (*taking.args, *args), named)
+            yield taking, self._naming(self._id, taking.client, command, is_release=is_release)
+            self._is_released |= is_release
+        except Exception as error:
+            _raise_if_lost(error, f"{self!r} is no longer held: {error}", rest)
+            if method == "lost" and type(error) is RuntimeError:  # Release 0.3.0 says so of a grant that is over.
+                raise GrantLost(error) from None
+            raise
+
+    def _naming(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
+        """Return a command with the grant's id. In the holder's process, it has the form that 0.3.0 knows too."""
+        block = self._block
+        if block is None or block.taking is None or block.taking.client is not client:
+            return replace(command, block=grant)
+        # Release 0.3.0 lets a late release of an RWLock end whatever its caller holds by then.
+        is_unsafe = command.method in ("release_read", "release_write") and block.context.id.is_exact
+        if is_unsafe and (refusal := lack_of("BlockId.session", client.tracker.release or RELEASE)):
+            raise refusal
+        if is_release and block.release is not None:  # Leave nothing to do for the end of the block.
+            block.release.end(NO_RESULT)
+            block.acquire.has_raised = self._is_released = True
+            block.context.leave()
+        if client.tracker.session_id not in (None, grant.session):
+            raise SessionExpired("The session that held it has ended.")
+        return replace(command, owner=grant.holder, block=replace(grant, session=0))
+
+
 class ForWith:
     """A method whose result is for ``with``, such as ``lock.holding``."""
 
@@ -535,7 +682,7 @@ class ForWith:
         self._name = name
         self._calls = calls
 
-    def __call__(self, timeout: Any = None, **kwargs: Any) -> Acquisition:
+    def __call__(self, timeout: Any = None, **kwargs: Any) -> Any:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
         name, parameters = self._name, self._calls.parameters
         if unknown := next((each for each in kwargs if each not in parameters), None):
@@ -551,7 +698,7 @@ class ForWith:
                 raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
             kwargs["timeout"] = float(limit)
         taking = partial(self._target.concoord_taking_by, self._calls, kwargs)
-        return Acquisition(self._target, taking)
+        return (GrantValue if "ttl" in parameters else Acquisition)(self._target, taking)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. This method is only for ``with`` blocks, so it has no ``.remote()`` or ``.aio()``."""

@@ -1,40 +1,46 @@
-"""Track the ``with`` blocks of the running code, so that its ``extend``, ``lost`` or ``release`` means their grant.
+"""Tell the ensemble where a call comes from, for an ``extend``, ``lost`` or ``release`` that names no grant.
 
-Code belongs to the blocks that it is in, and to those in which its task or thread was started, even after they have
-ended. A call names the innermost such block of its object, and the ensemble finds the grant (``objects.expiries``).
-An ``acquire`` without ``with`` begins a block too, for the tasks and threads that its caller starts afterwards. That
-one is *implicit*: it lasts until the caller acquires the object again, and does not bind the caller itself.
+The ensemble chooses the grant (``objects.expiries``) from two facts, which context variables keep:
 
-The blocks are in a context variable, which asyncio passes on to tasks. Python does not pass it on to threads. So the
-first block of a process wraps ``Thread.start`` and ``ThreadPoolExecutor.submit``, as OpenTelemetry does for its spans.
-No other context variable is passed on.
+- The ``with`` blocks that the code is in. Python passes them on to tasks and to ``asyncio.to_thread``, not to threads.
+- The caller's *job*. A pool's thread works for one request after another, so a grant is a thread's own only within the
+  job that has acquired it. Any other thread, and a task, has one job for its whole life.
 """
 
 from __future__ import annotations
 
-import functools
 import itertools
 import os
-import threading
+import sys
+import time
 import weakref
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable
 from contextvars import ContextVar
-from typing import Any
+from types import FrameType
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.callers import IN_TASK, BlockId
+from concoord_ray.client.calls import TAKES
+from concoord_ray.client.client import Client
+from concoord_ray.protocol.callers import IN_TASK, NO_JOB, BlockId
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.releases import is_older
 
-#: Ended blocks pile up in a chain of tasks, and implicit ones over a family's keys. Only the innermost so many stay.
+#: Ended blocks pile up in a chain of tasks. Only the innermost so many stay.
 _MOST_ENDED = 64
+#: The methods for which release 0.3.0 takes any grant of the calling thread, although anybody may call them.
+_GUESSING = frozenset(
+    itertools.product(
+        ("Lock", "Semaphore", "BoundedSemaphore"), ("extend", "extend_all", "lost", "release", "release_all")
+    )
+)
 
-_numbers = itertools.count(1)
+#: The numbers of blocks and jobs. They begin at the time, because a recovered ensemble may repeat a session's number.
+_numbers = itertools.count(time.time_ns() // 1000)
 #: The blocks of the running code, the innermost last.
 _blocks: ContextVar[tuple[BlockContext, ...]] = ContextVar("concoord_blocks", default=())
-#: Returns them. Most calls are in none, and need no search.
-running_blocks = _blocks.get
+#: The last job that has acquired something in this context: its caller, its ``_future_of_job``, and its number.
+_job: ContextVar[tuple[str, object, int]] = ContextVar("concoord_job", default=("", None, 0))
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _blocks.set(()))
 
@@ -43,23 +49,20 @@ class BlockContext:
     """One block over some objects of a client, as the code in it sees it."""
 
     def __init__(self, client: object, objects: Iterable[ObjectInfo], holder: str, *, is_exact: bool = False) -> None:
-        self.id = BlockId(holder, next(_numbers), is_exact)
+        self.id = BlockId(holder, next(_numbers), is_exact, job=job_of(holder, is_acquire=True), is_named=True)
         self.objects = {_key(client, each) for each in objects}
-        self.is_implicit = False
 
-    def enter(self, *, instead_of: BlockContext | None = None) -> None:
-        """Let the running code, and what it starts from now on, belong to this block."""
-        _pass_on_to_threads()
-        outer = _blocks.get() if instead_of is None else _without(instead_of)
+    def enter(self) -> None:
+        """Let the running code, and the tasks that it starts from now on, belong to this block."""
+        outer = _blocks.get()
         if len(outer) > _MOST_ENDED:
-            lasting = [each for each in outer[:-_MOST_ENDED] if each.id.is_open and not each.is_implicit]
-            outer = (*lasting, *outer[-_MOST_ENDED:])
+            outer = (*(each for each in outer[:-_MOST_ENDED] if each.id.is_open), *outer[-_MOST_ENDED:])
         _blocks.set((*outer, self))
 
     def leave(self) -> None:
-        """End the block. What was started in it now belongs to a grant that is over. Safe to repeat, on any thread."""
+        """End the block. Tasks that were started in it now mean a grant that is over. Safe to repeat, on any thread."""
         self.id = replace(self.id, is_open=False)
-        _blocks.set(_without(self))
+        _blocks.set(tuple(each for each in _blocks.get() if each is not self))
 
     def is_left_by(self, caller: str) -> bool:
         """Return whether this is the holder, past a block that was ended from elsewhere or by its Ray task's end."""
@@ -68,69 +71,50 @@ class BlockContext:
         return caller.partition(IN_TASK)[0] == self.id.holder.partition(IN_TASK)[0]
 
 
-def _without(block: BlockContext) -> tuple[BlockContext, ...]:
-    blocks = _blocks.get()
-    return blocks[:-1] if blocks[-1:] == (block,) else tuple(each for each in blocks if each is not block)
+def origin_of(client: Client, info: ObjectInfo, method: str, caller: str, flags: int) -> tuple[str, BlockId | None]:
+    """Return the ``owner`` and the ``block`` of a call that names no grant.
+
+    An ensemble of release 0.3.0 knows neither jobs nor outer blocks. Where it would therefore take another's grant for
+    the caller's own, the call gets an owner that holds nothing. That ensemble then raises instead of guessing.
+    """
+    key, job = _key(client, info), job_of(caller, is_acquire=flags & TAKES != 0)
+    blocks = [each.id for each in _blocks.get() if key in each.objects and not each.is_left_by(caller)]
+    block = BlockId("", _job.get()[2], job=job) if _job.get()[0] == caller else None
+    if blocks:
+        inner = blocks.pop()
+        outer = tuple(each.number for each in blocks if each.is_open and each.holder == inner.holder)
+        block = replace(inner, is_exact=False, job=job, is_named=False, outer=outer)
+    is_unclear = block is not None and bool(block.outer)
+    may_guess = (is_unclear or job == NO_JOB) and (info.class_name, method) in _GUESSING
+    if may_guess and (release := client.tracker.release) and is_older(release, "0.4.0"):
+        return f"not {caller}", block if block and block.holder and not is_unclear else None
+    return caller, block
 
 
-def before_acquire(client: object, info: ObjectInfo, caller: str) -> BlockId:
-    """Return the caller's own ``with`` block over this object, or else begin an implicit block and return that."""
-    outer = _innermost(client, info, caller)
-    if outer is not None and not outer.is_implicit and outer.id.holder == caller:
-        return outer.id
-    block = BlockContext(client, (info,), caller)
-    block.is_implicit = True
-    block.enter(instead_of=outer if outer and outer.is_implicit else None)
-    return block.id
+def job_of(caller: str, *, is_acquire: bool) -> int:
+    """Return the number of the caller's job. It gets one with its first acquire, and until then has ``NO_JOB``."""
+    known, future, number = _job.get()
+    if known == caller and (future is None or future == _future_of_job()):
+        return number
+    if not is_acquire:
+        return NO_JOB
+    _job.set((caller, _future_of_job(), number := next(_numbers)))
+    return number
 
 
-def current_block(client: object, info: ObjectInfo, caller: str, *, is_acquire: bool) -> BlockId | None:
-    """Return the block that a call of an object belongs to, or None if there is none."""
-    block = _innermost(client, info, caller)
-    return None if block is None or (block.is_implicit and block.id.holder == caller and not is_acquire) else block.id
+def _future_of_job() -> object:
+    """Return a weak reference to the future of the job that this thread runs for a ``ThreadPoolExecutor``, or None.
 
-
-def _innermost(client: object, info: ObjectInfo, caller: str) -> BlockContext | None:
-    key = _key(client, info)
-    for block in reversed(_blocks.get()):
-        if key in block.objects and not block.is_left_by(caller):
-            return block
+    ``asyncio.to_thread`` and anyio give each job a context of its own, but ``submit`` and ``run_in_executor`` do not.
+    """
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        is_pools = frame.f_globals.get("__name__") == "concurrent.futures.thread"
+        if is_pools and (future := getattr(frame.f_locals.get("self"), "future", None)) is not None:
+            return weakref.ref(future)
+        frame = frame.f_back
     return None
 
 
 def _key(client: object, info: ObjectInfo) -> object:
     return weakref.ref(client), info.family or info.object_id, info.key_text
-
-
-def _run_in(blocks: tuple[BlockContext, ...], function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    before = _blocks.set(blocks)
-    try:
-        return function(*args, **kwargs)
-    finally:
-        _blocks.reset(before)
-
-
-def _run_thread(blocks: tuple[BlockContext, ...], thread: threading.Thread, run: Callable[[], None]) -> None:
-    vars(thread).pop("run", None)  # It refers to the thread, which would then be freed only by the garbage collector.
-    _run_in(blocks, run)
-
-
-@functools.cache
-def _pass_on_to_threads() -> None:
-    """Pass the blocks on to new threads. In a pool they go to the job instead, since its thread runs others' too."""
-    start = threading.Thread.start
-    submit: Callable[..., Any] = ThreadPoolExecutor.submit
-
-    @functools.wraps(start)
-    def start_in_blocks(thread: threading.Thread) -> None:
-        if blocks := _blocks.get():
-            vars(thread)["run"] = functools.partial(_run_thread, blocks, thread, thread.run)
-        start(thread)
-
-    @functools.wraps(submit)
-    def submit_in_blocks(pool: ThreadPoolExecutor, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if (blocks := _blocks.get()) and type(pool).__name__ != "InterpreterPoolExecutor":  # That pickles its jobs.
-            job = functools.partial(_run_in, blocks, job)
-        return _run_in((), submit, pool, job, *args, **kwargs)
-
-    threading.Thread.start, ThreadPoolExecutor.submit = start_in_blocks, submit_in_blocks  # type: ignore[method-assign, assignment]

@@ -5,8 +5,8 @@ A grant that ``force_release`` has taken from its holder counts as expired too.
 Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
 holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
 
-``extend``, ``lost`` and ``release`` follow one rule, that of ``meant``. They choose among the grants that are not
-released yet, expired or not. A call is *late* if the newest grant that it means has expired.
+``extend``, ``lost`` and ``release`` get their grant from ``meant``. They choose among the grants that are not released
+yet, expired or not. A call is *late* if the newest grant that it means has expired.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import extension_s
-from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.callers import NO_JOB, BlockId, Owner, Scope
 from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
@@ -30,6 +30,12 @@ _MOST_EXPIRED = 10_000
 
 TTL_OVER = "its ttl was over. Give a longer ttl, or renew it in time with extend()"
 _NO_GRANT = "the grant that it means was released, or its holder has ended. If you mean another, pass its name="
+#: The remedy, for each error of a call that names no grant.
+_NAME_IT = (
+    "Name the grant by a value, which works in any thread, task or process:\n"
+    "    grant = lock.holding(ttl=60)  # Then 'with grant:', or grant.acquire()\n"
+    "    grant.extend(60)              # Or grant.lost(), or grant.release()"
+)
 
 
 def too_late(action: str, why: str) -> GrantLost:
@@ -52,6 +58,8 @@ class UnreleasedGrant(NamedTuple):
 
 #: Returns live grants, among them all those of one caller; or of all callers, if it is given None.
 LiveGrants = Callable[[Owner | None], Iterable[UnreleasedGrant]]
+#: The block of a grant or call that has none, because it is of an earlier release or of a timer.
+_NONE = BlockId("", 0)
 
 
 class Expiring(Protocol):
@@ -175,16 +183,14 @@ class Expiries(Primitive):
 def meant(
     expiries: Expiries | None, live: LiveGrants, name: str | None, *, is_release: bool = False
 ) -> list[UnreleasedGrant]:
-    """Return the grants that the current call means, the newest first. The first of these rules that applies decides:
+    """Return the grants that the current call means, the newest first.
 
-    1. With a ``name``, it is the grant that was acquired with that name, in any process.
-    2. In a block, they are those that the caller has acquired in it; or else the block's own, while the block is open.
-    3. They are the caller's own.
+    With a ``name``, that is the grant that was acquired with this name, in any process. Otherwise ``_chosen`` has the
+    rule, and this function those of earlier releases. For callers of release 0.3.0, the first of these decides:
 
-    Any other grant of the caller's process may be another request's, so ``extend`` and ``lost`` never mean it. But
-    anyone may release, as in ``threading``. So a release that has no name and no exact block goes on:
-
-    4. It is the only grant of the caller's process or Ray task, if a ``ttl`` is involved. Else the release is a signal.
+    1. In a block, the grants that the caller has acquired in it; or else the block's own, while the block is open.
+    2. The caller's own.
+    3. For a release outside of an exact block, the only grant of its scope, if a ``ttl`` is involved.
 
     Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone.
     """
@@ -205,14 +211,16 @@ def meant(
         return of(None) if is_release else of(caller) or of(None)
     if name is not None:
         grants = _only([each for each in of(None, None) if each.owner.label == name], f"with the name {name!r}")
+    elif block is not None and block.job:
+        return _chosen(of, caller, block, is_release=is_release)
     elif block is not None:
         own = of(caller)
-        if not (grants := [each for each in own if _block_of(each) == block.number]):
+        if not (grants := [each for each in own if _number_of(each) == block.number]):
             holder = Owner(caller.session, block.holder)
             # A re-entrant lock has one grant, from the outermost block.
-            held = [each for each in of(holder, holder.scope) if block.is_open and _block_of(each) <= block.number]
-            innermost = max(map(_block_of, held), default=0)
-            grants = [each for each in held if _block_of(each) == innermost] or own
+            held = [each for each in of(holder, holder.scope) if block.is_open and _number_of(each) <= block.number]
+            innermost = max(map(_number_of, held), default=0)
+            grants = [each for each in held if _number_of(each) == innermost] or own
     elif not (grants := of(caller)) and not is_release and of(None):
         raise _unknown("the grants of this process are those of other tasks or threads")
     if grants or not is_release:
@@ -224,8 +232,47 @@ def meant(
     return _only(grants, "in this process or Ray task") if is_timed else []
 
 
-def _block_of(grant: UnreleasedGrant) -> int:
-    return 0 if grant.owner.block is None else grant.owner.block.number
+def _chosen(
+    of: Callable[..., list[UnreleasedGrant]], caller: Owner, block: BlockId, *, is_release: bool
+) -> list[UnreleasedGrant]:
+    """Return the grants that a call without a ``name`` means. ``of`` lists those of a caller, or of the call's scope.
+
+    - The call of a ``Grant``, and the end of a block, mean that grant; or, if the holder has released it and acquired
+      again inside the block, the new one.
+    - Any other release means what the caller has acquired in its present job. Failing that, it could be the late one of
+      an expired grant of its scope, and so means those. If there is none, it is a signal, as in ``threading``.
+    - ``extend`` and ``lost`` need exactly one candidate, in the caller's blocks or among its own grants.
+    """
+    holder = Owner(caller.session, block.holder)
+    held = of(holder, holder.scope) if block.holder and block.is_open else []
+    in_block = [each for each in held if _number_of(each) in (block.number, *block.outer)]
+    in_block = [each for each in in_block if block_of(each.owner).is_named] or in_block
+    if block.is_exact and not in_block:
+        raise too_late("call", "the grant was released, or its holder's session or Ray task has ended")
+    if block.is_named and in_block:
+        return in_block
+    own = [each for each in of(caller) if block_of(each.owner).job in (0, NO_JOB, block.job)]
+    if is_release:
+        doubt = f". This call names no grant, so it counts as the late one. {_NAME_IT}"
+        return own or [each._replace(why=each.why + doubt) for each in of(None) if each.why]
+    grants = (in_block or own) if holder == caller else (own or in_block)
+    if not grants and not block.holder and len(of(None)) == 1:  # A pool's thread may have it from its last job.
+        grants = [each for each in of(caller) if block_of(each.owner).job == block.number]
+    # A caller may leave its own expired grants behind. But code in several blocks may be a generator in any of them.
+    if grants and not any(not each.why for each in (grants[1:] if grants is own or len(grants) == 1 else grants)):
+        return grants[:1]
+    if not grants and (block.holder or not of(None)):
+        raise GrantLost(f"The object is not held by this caller, or the call is too late for its grant. {_NAME_IT}")
+    raise RuntimeError(f"It is not known which grant this call means, so nothing was done. {_NAME_IT}")
+
+
+def block_of(owner: Owner) -> BlockId:
+    """Return the block of a call or a grant, with the defaults if it has none."""
+    return owner.block or _NONE
+
+
+def _number_of(grant: UnreleasedGrant) -> int:
+    return block_of(grant.owner).number
 
 
 def _only(grants: list[UnreleasedGrant], where: str) -> list[UnreleasedGrant]:

@@ -48,7 +48,7 @@ from concoord_ray.objects.bases import (
     ShippedPrimitive,
     ignoring_command,
 )
-from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, block_of, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_0_3, WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
@@ -57,6 +57,7 @@ from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, P
 from concoord_ray.runtime.inspection import inspect
 from concoord_ray.runtime.methods import (
     Block,
+    FencedGrant,
     OnlyByHandle,
     audited,
     awaits_loss,
@@ -186,8 +187,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @with_block("acquire_fenced", "release", grant="token")
     def holding(
         self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0, ttl: float | None = None
-    ) -> Block[int]:
-        """Use as ``with lock.holding(...) as token:``, or with ``async with``, to pass arguments to ``with lock``.
+    ) -> FencedGrant:
+        """Return a ``Grant`` that is not acquired yet, for ``with lock.holding(...) as token:`` or ``grant.acquire()``.
 
         Raises CallTimeout, before the block, after ``timeout`` seconds of waiting; 0 does not wait. The other arguments
         are those of ``acquire``. The end of the block raises GrantLost if the lock was taken away.
@@ -199,8 +200,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def release(self, token: int | None = None, *, name: str | None = None) -> None:
         """Release the lock.
 
-        Raises GrantLost, and releases nothing, if the grant that the call means (see ``extend``) is over. A caller that
-        means no grant releases whichever is current, and gets RuntimeError if the lock is not held.
+        With a ``token`` or ``name``, this releases only that grant, and raises GrantLost if it is over. Without, it
+        releases whichever is current, and raises RuntimeError if the lock is not held. But it raises GrantLost, and
+        releases nothing, if it could be the late release of a grant that this process has lost.
         """
         self._leave(token, name)
         self._admit()
@@ -210,9 +212,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
 
         The grant is the one with this ``token``, or the one that was acquired with this ``name``. By default it is the
-        one in whose ``with`` block, or after whose ``acquire``, the calling task or thread was started; or the caller's
-        own. Raises GrantLost if that grant is over, and RuntimeError if it has no ``ttl`` or if it is not known which
-        grant is meant. A retry is safe.
+        one of the ``with`` block that the code is in, or else the caller's own. Elsewhere, use the ``Grant`` that
+        ``holding`` returns. Raises GrantLost if the grant is over, and RuntimeError if it has no ``ttl`` or if there is
+        not exactly one candidate. A retry is safe.
         """
         return DMultiLock([self]).extend(seconds, token, name=name)
 
@@ -292,6 +294,15 @@ class Lock(ShippedPrimitive, Enterable[int]):
     ) -> bool:
         """Extend the ``ttl`` of this lock and of the locks in ``others``: either all of them or none."""
         return DMultiLock([self, *others]).extend(seconds, token, name=name)
+
+    @method
+    @awaits_loss
+    def lost_all(self, others: Iterable[Any], token: int) -> bool:
+        """Wait until the grant with this token ends in this lock or in one of ``others``, as ``lost`` does."""
+        locks = DMultiLock([self, *others])._locks
+        if any(lock._holder is None or lock._holders_token() != token for lock in locks):
+            return True
+        return cast("bool", SeveralQueues(lock._watchers for lock in locks).park(self))
 
     # Steps that ``DMultiLock`` applies to each of its locks.
 
@@ -416,7 +427,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
-        return waiter.queue is not self._watchers
+        return waiter.note is not None  # Else it is a call of ``lost``.
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -488,13 +499,16 @@ class Lock(ShippedPrimitive, Enterable[int]):
             raise TypeError("give either the grant's token or its name, not both")
         if self._expiries is not None and (lost := self._expiries.expired(token)) is not None:
             return [lost]
-        return self._live_grants() if token in (self._token, self._known_token) else []
+        if token in (self._token, self._known_token):
+            return self._live_grants()
+        # The holder may have released the lock and acquired it again, inside its block.
+        return meant(self._expiries, self._live_grants, None) if block_of(current().owner).is_named else []
 
     def _refuse_if_late(self, token: int | None = None, name: str | None = None) -> None:
         """Raise GrantLost if a release is for a grant that is over."""
         if self._expiries is None and name is None:  # The usual releases need no search.
             is_current = self._holder is not None and token == self._token
-            if is_current or (token is None and current().owner.block is None):
+            if is_current or (token is None and not block_of(current().owner).is_exact):
                 return
         grants = self._meant(token, name, is_release=True)
         if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
@@ -540,7 +554,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return parked
 
     def _tell_watchers(self, taken: bool) -> None:
-        while (watcher := self._watchers.pop()) is not None:
+        while (watcher := self._watchers.turn()) is not None:
+            watcher.queue.remove(watcher)
             self._watchers.wake(watcher, taken)
 
 

@@ -22,13 +22,13 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import (
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, block_of, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.methods import (
-    Block,
+    Grant,
     OnlyByHandle,
     awaits_loss,
     gives_back,
@@ -125,14 +125,14 @@ class RWLock(ShippedPrimitive):
 
     @method
     @with_block("acquire_read", "release_read")
-    def read(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Block[bool]:
-        """Use as ``with rw.read():``, or with ``async with``. Arguments and errors are those of ``Lock.holding``."""
+    def read(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Grant[bool]:
+        """Return a ``Grant``, as for ``with rw.read():``. Arguments and errors are those of ``Lock.holding``."""
         raise OnlyByHandle
 
     @method
     @with_block("acquire_write", "release_write")
-    def write(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Block[bool]:
-        """Use as ``with rw.write():``, or with ``async with``. Arguments and errors are those of ``Lock.holding``."""
+    def write(self, timeout: float | None = None, *, name: str | None = None, ttl: float | None = None) -> Grant[bool]:
+        """Return a ``Grant``, as for ``with rw.write():``. Arguments and errors are those of ``Lock.holding``."""
         raise OnlyByHandle
 
     @method
@@ -238,7 +238,11 @@ class RWLock(ShippedPrimitive):
 
     def _release(self, mode: _RWMode) -> None:
         owner = current().owner
-        hold = self._holds.get(owner)
+        hold, block = self._holds.get(owner), block_of(owner)
+        if hold is not None and block.job and (block.is_exact or self._expiries is not None):
+            grants = meant(self._expiries, self._live_grants, None, is_release=True)
+            if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
+                raise too_late("release", grants[0].why)
         if hold is None and self._expiries is not None and self._expiries.forget(self._expired_of(owner)):
             raise too_late("release", TTL_OVER)
         if hold is None or hold.mode is not mode:

@@ -9,7 +9,7 @@ process ends. A release is matched to the oldest of the grants that it means (``
 is matched to the oldest grant of the caller, or else of the caller's process or Ray task. Failing that, and if anyone
 may release, it is matched to the oldest grant of all. A release that matches no grant adds a permit. Wherever grants
 have a ``ttl``, the one that expires first is matched instead of the oldest. So a holder never loses a permit earlier
-than its own ``ttl`` says.
+than its own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it will get its own release.
 
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import product, tee
 from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
@@ -34,13 +35,13 @@ from concoord_ray.objects.bases import (
     Enterable,
     ShippedPrimitive,
 )
-from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, extension, meant, too_late
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, block_of, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.methods import (
-    Block,
+    Grant,
     OnlyByHandle,
     awaits_loss,
     gives_back,
@@ -135,15 +136,22 @@ class Holdings:
         The grants with the numbers in ``first`` are matched before all others.
         """
         while amount > 0 and self._widest(owner) in self._by_key:
-            grants = {number: self._by_key[()][number] for number in first if number in self._by_key[()]}
-            grants = grants or next(self._by_key[key] for key in _keys(owner) if key in self._by_key)
-            first_due = None if self.expiries is None else self.expiries.first_due(grants)
-            hold = next(iter(grants.values())) if first_due is None else grants[first_due]
+            hold = next(self._matches(owner, first))
             part = min(amount, hold.left)
             amount -= part
             hold.returns[owner] = hold.returns.get(owner, 0) + part
             self._reduce(hold, part)
         return amount
+
+    def _matches(self, owner: Owner, first: Sequence[int]) -> Iterator[OutstandingGrant]:
+        """Yield grants that a release may be matched to, the best first."""
+        every, keys = self._by_key[()], _keys(owner)[: 3 if self._by_anyone else 2]
+        meant = {number: every[number] for number in first if number in every}
+        choices = [meant] if meant else [self._by_key[key] for key in keys if key in self._by_key]
+        for spares, grants in product((block_of(owner).job != 0, False), choices):
+            timed, oldest = tee(n for n, hold in grants.items() if not (spares and block_of(hold.owner).is_named))
+            if number := (self.expiries and self.expiries.first_due(timed)) or next(oldest, 0):
+                yield every[number]
 
     def undo(self, hold: OutstandingGrant) -> tuple[int, int]:
         """Undo a grant, as if it had never been made, and return two amounts.
@@ -222,8 +230,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     ``session_ttl_s``.
 
     As in ``threading``, any process may release. If the releasing process holds no permit, the release frees the permit
-    that has been held longest. That permit is not returned a second time when its holder ends. If no permit is held at
-    all, the release adds one. With ``holders_only=True`` a process or Ray task can release only what it holds.
+    that has been held longest, outside of a block if possible. That permit is not returned a second time when its
+    holder ends. If no permit is held at all, the release adds one. With ``holders_only=True`` a process or Ray task can
+    release only what it holds.
 
     In the result of ``inspect``, a holder's ``depth`` is how many permits its call took.
     """
@@ -281,8 +290,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @with_block("acquire", "release", shared=("n",))
     def holding(
         self, timeout: float | None = None, *, n: int = 1, name: str | None = None, ttl: float | None = None
-    ) -> Block[bool]:
-        """Use as ``with semaphore.holding(...):``, or with ``async with``, to pass arguments to ``with semaphore``.
+    ) -> Grant[bool]:
+        """Return a ``Grant`` that is not acquired yet, for ``with semaphore.holding(...):`` or ``grant.acquire()``.
 
         Raises CallTimeout, before the block, after ``timeout`` seconds of waiting; 0 does not wait. The other arguments
         are those of ``acquire``. The end of the block raises GrantLost if the permits were taken away.
@@ -292,29 +301,32 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @gives_back
     def release(self, n: int = 1, *, name: str | None = None) -> None:
-        """Release ``n`` permits, of the grant that the call means if there is one (see ``extend``).
+        """Release ``n`` permits, first those of the grant with this ``name``, or the caller's own.
 
         Raises ValueError if ``n`` is below one. With ``holders_only``, raises RuntimeError, and releases nothing, if
         the caller's process or Ray task holds fewer than ``n`` permits; and so does a ``name`` whose grant has fewer.
-        Raises GrantLost if the ``ttl`` of some of the permits is over; the rest of them are released.
+        Raises GrantLost if some of the permits are, or could be, those of an expired grant; the rest are released.
         """
         n, call, expiries = at_least_one(n), current(), self._holdings.expiries
-        is_any = expiries is None and name is None and call.owner.block is None  # Then the search is not needed.
+        block = block_of(call.owner)
+        is_in_block = bool(block.holder) if block.job else call.owner.block is not None
+        is_any = expiries is None and name is None and not is_in_block  # Then the search is not needed.
         grants = [] if is_any else meant(expiries, self._holdings.live_grants, name, is_release=True)
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
         late = 0 if expiries is None else expiries.take_late(grants, n)
+        if block.is_named and block.is_exact:  # Others may have released a part of the grant.
+            late += max(0, n - sum(each.amount for each in grants))
         if n > late:
             self._release(call, n - late, grants if call.effects.rules_version > RULES_0_2 else [])
         if late:
-            raise too_late("release", TTL_OVER)
+            raise too_late("release", next((each.why for each in grants if each.why), "others have released a part"))
 
     @method
     def extend(self, seconds: float, *, name: str | None = None) -> bool:
         """Let the ``ttl`` of a grant end ``seconds`` from now, even if that shortens it, and return True.
 
-        The grant and the errors are as in ``Lock.extend``. If the caller has acquired several times without a block,
-        this applies to all those permits. A retry is safe.
+        The grant and the errors are as in ``Lock.extend``. A retry is safe.
         """
         expiries = self._holdings.expiries
         return extension(expiries, meant(expiries, self._holdings.live_grants, name), seconds)()
@@ -322,7 +334,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @awaits_loss
     def lost(self, *, name: str | None = None) -> bool:
-        """Wait until one of the permits that ``extend`` would renew is lost (True), or all are released (False).
+        """Wait until the permits that ``extend`` would renew are lost (True), or released (False).
 
         A permit is lost when its ``ttl`` is over, or when its holder's session or Ray task ends. The result is also
         True if this process cannot renew its lease.

@@ -58,17 +58,31 @@ def job_id_of(job: str) -> str:
     return job.rpartition("/")[2]
 
 
-@stored("BlockId")
+@stored("BlockId", version=2)
 class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The block that a call belongs to. ``client.current_grant`` says which block that is."""
+    """The grant that a call names, or else the block and the job that it comes from (``client.current_grant``)."""
 
-    #: The name of the caller that has entered the block.
+    #: The name of the caller that has entered the block. Empty outside of blocks.
     holder: str
-    #: Later blocks of a process have higher numbers.
+    #: Later blocks and jobs of a process have higher numbers. Outside of blocks, it is that of the caller's last job.
     number: int
-    #: Whether a release in the block is only for the block's grant. Otherwise it may be a signal, as in ``threading``.
+    #: Whether a release is only for the block's grant. Otherwise it may be a signal, as in ``threading``.
     is_exact: bool = False
     is_open: bool = True
+    #: The number of the caller's job. It is 0 for callers of release 0.3.0, which keep their rule.
+    job: int = 0
+    #: Whether the call is the block's own, or that of a ``Grant``, and not merely made in the block.
+    is_named: bool = False
+    #: The numbers of the holder's other open blocks over the same object.
+    outer: tuple[int, ...] = ()
+    #: The holder's session, if the grant was passed to another process. The call then counts as the holder's.
+    session: int = 0
+
+
+#: The ``job`` of a caller that has acquired nothing in its present job.
+NO_JOB = 1
+#: The block of a call that comes from no block and no such job.
+NO_BLOCK = BlockId("", 0, job=NO_JOB)
 
 
 @stored("Owner", version=3)

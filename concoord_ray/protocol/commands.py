@@ -17,7 +17,7 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.paxos.messages import Member
-from concoord_ray.protocol.callers import BlockId, CallSite, Creator
+from concoord_ray.protocol.callers import NO_BLOCK, BlockId, CallSite, Creator
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.tags import stored
@@ -466,6 +466,14 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     was_read: bool = False
     #: The key in ``releases.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the caller reads it.
     addition: str = ""
+    #: Whether a ``block`` of None stands for ``NO_BLOCK``, as it does for callers after release 0.3.0.
+    knows_jobs: bool = False
+
+    def block_under(self, rules_version: int) -> BlockId | None:
+        """Return the block as these rules read it. Those of release 0.3.0 drop what later callers add."""
+        if rules_version > RULES_0_3:
+            return self.block or (NO_BLOCK if self.knows_jobs else None)
+        return self.block and BlockId(*msgspec.structs.astuple(self.block)[:4])
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

@@ -53,6 +53,9 @@ ADDITIONS: dict[str, Addition] = {
     **{f"{cls}.{method}({name})": Addition("0.4.0", f"watch({name}=)") for cls, method, name in _WATCHES},
     "Create.addition": Addition("0.4.0", ""),
     "Call.addition": Addition("0.4.0", ""),
+    **dict.fromkeys(("BlockId.is_named", "BlockId.job", "BlockId.outer", "Call.knows_jobs"), Addition("0.4.0", "")),
+    "BlockId.session": Addition("0.4.0", "A grant in another process, or release() of an RWLock's grant,"),
+    **dict.fromkeys(("Lock.lost_all", "RLock.lost_all"), Addition("0.4.0", "lost() of a MultiLock")),
     "Create.creator": Addition("0.4.0", ""),
     **{f"{each}.site": Addition("0.4.0", "") for each in ("Delete", "EndSession", "Reinstate", "Resume", "Upgrade")},
     "Create.ends_with": Addition("0.4.0", 'A name with lifetime="non_detached"'),
@@ -72,9 +75,9 @@ def is_older(release: str, other: str) -> bool:
 
 
 def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:
-    """Return the key in ``ADDITIONS`` of a keyword that a call of a shipped class gives; empty if there is none."""
-    for name, value in keywords.items():
-        if (key := f"{info.class_name}.{method}({name})") in ADDITIONS and value is not None and value is not False:
+    """Return the key in ``ADDITIONS`` of a shipped class's method, or of a keyword that its call gives; or empty."""
+    for given in ("", *(f"({name})" for name, value in keywords.items() if value is not None and value is not False)):
+        if (key := f"{info.class_name}.{method}{given}") in ADDITIONS:
             return "" if method in info.about.help else key  # Only a user's own method has a help text.
     return ""
 

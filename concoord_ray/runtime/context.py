@@ -61,6 +61,8 @@ class CallContext:
         self.seq = seq
         self._caller = caller
         self._site, self._block = (None, None) if origin is None else (origin.site, origin.block)
+        if type(origin) is Call:
+            self._block = origin.block_under(effects.rules_version)
         self._owner: Owner | None = None
         self.object_id = object_id
         self.method = ""
@@ -75,9 +77,11 @@ class CallContext:
 
     @property
     def owner(self) -> Owner:
-        """The caller of the method."""
+        """The caller of the method; or the holder of a grant that was passed to the caller, and that the call names."""
         if self._owner is None:  # Most calls never need their caller.
-            self._owner = Owner(self.session, self._caller, None, self._site, self._block)
+            block = self._block
+            who = (block.session, block.holder) if block and block.session else (self.session, self._caller)
+            self._owner = Owner(*who, None, self._site, block)
         return self._owner
 
     @property

@@ -13,6 +13,7 @@ from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Obj
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import read_signature
+from concoord_ray.runtime.typed import DirectMethod
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _C = TypeVar("_C", bound=type)
@@ -285,6 +286,31 @@ class Block(Protocol[_T_co]):
     async def __aenter__(self) -> _T_co: ...
 
     async def __aexit__(self, *exception: object) -> None: ...
+
+
+class Grant(Block[_T_co], Protocol):
+    """One grant of a lock or semaphore, as ``holding(...)`` returns it. Enter it by ``with``, or call ``acquire``.
+
+    Its methods mean this grant from any thread or task and, once it is acquired, from any process that it is passed to.
+    They never touch another. The thread or task that acquires it stays its holder, so the grant still ends with that
+    process or Ray task. Each method has an ``.aio`` form. For another grant, call ``holding`` again.
+    """
+
+    #: Acquires, and returns True; or False after the ``timeout`` that was given to ``holding``. Then a retry is safe.
+    acquire: DirectMethod[[], bool]
+    #: Lets the ``ttl`` end so many seconds from now. Raises GrantLost if the grant is over. A retry is safe.
+    extend: DirectMethod[[float], bool]
+    #: Waits until the grant ends, and returns False if it was released meanwhile. True if it is lost, or already over.
+    lost: DirectMethod[[], bool]
+    #: Releases, also before the end of the ``with`` block. Raises GrantLost if the grant is over.
+    release: DirectMethod[[], None]
+
+
+class FencedGrant(Grant[int], Protocol):
+    """The ``Grant`` of a ``Lock``, an ``RLock`` or a ``MultiLock``."""
+
+    #: The fencing token, once the grant is acquired.
+    token: int
 
 
 def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:

@@ -153,16 +153,20 @@ class _AnyMethod(Protocol):
         ...
 
 
-class TypedMethod(_AnyMethod, Protocol[P, T]):
-    """The static type of a method that is decorated with ``@method``. It stands for a handle's ``Method``."""
+class DirectMethod(Protocol[P, T_co]):
+    """The static type of a method that can block or be awaited."""
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
         """Make the call, and wait for the result."""
         ...
 
-    def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
+    def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T_co]:
         """Make the call, and await the result."""
         ...
+
+
+class TypedMethod(_AnyMethod, DirectMethod[P, T], Protocol[P, T]):
+    """The static type of a method that is decorated with ``@method``. It stands for a handle's ``Method``."""
 
     @overload
     def remote(self, *args: P.args, **kwargs: P.kwargs) -> ObjectRef[T]: ...

@@ -39,6 +39,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.families import LONGEST_NAME, other_list, split_name
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
+from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.quarantine import Quarantines
@@ -398,6 +399,9 @@ class Lifecycle:
         for record in filter(None, map(state.objects.usable, sorted(object_ids))):
             if state.rules_version > RULES_0_1 and issubclass(type(record.instance), Primitive):
                 waiters += filter(self._calls.waits, chain.from_iterable(record.instance._wait_queues()))
+                watchers = vars(record.instance).get("_watchers")  # The calls of ``lost``.
+                if state.rules_version > RULES_0_3 and type(watchers) is WaitQueue:
+                    waiters += filter(self._calls.waits, watchers)
         return list(dict.fromkeys(waiters))
 
     def _fail_waiters(self, waiters: list[Waiter], why: str) -> None:

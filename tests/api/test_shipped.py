@@ -35,7 +35,7 @@ def test_the_types_of_shipped_objects_describe_the_real_classes() -> None:
 
 def test_a_handle_offers_no_hooks_or_steps_of_its_primitive() -> None:
     public = "acquire acquire_all acquire_fenced extend extend_all force_release holding inspect locked lost release"
-    assert sorted(method_flags(concoord.RLock)) == [*public.split(), "release_all"]
+    assert sorted(method_flags(concoord.RLock)) == sorted([*public.split(), "lost_all", "release_all"])
 
 
 class Modules:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import os
 import pickle
 import signal
@@ -235,17 +234,19 @@ def test_a_proxy_of_a_lock_is_a_context_manager() -> None:
         pass
 
 
-def test_a_thread_of_a_proxys_holder_means_the_grant_in_which_it_was_started() -> None:
-    with serving(objects.Lock) as served, ThreadPoolExecutor(1) as pool:
+def test_a_proxy_gives_grants_and_follows_the_rule_for_calls_that_name_none() -> None:
+    with serving(objects.Semaphore) as served, ThreadPoolExecutor(1) as pool:
         call = Proxy(served.where)._concoord_call
-        call("acquire", (), {"ttl": 600})
-        earlier = contextvars.copy_context()
-        assert pool.submit(call, "extend", (600,), {}).result(20)
+        with (grant := call("holding", (), {"ttl": 600})):
+            assert call("extend", (600,), {}) is pool.submit(grant.extend, 600).result(20) is True
+            with pytest.raises(RuntimeError, match="not known which grant"):
+                pool.submit(call, "extend", (600,), {}).result(20)
+            pool.submit(pickle.loads(pickle.dumps(grant)).extend, 600).result(20)
         call("release", (), {})
-        with call("holding", (), {"ttl": 600}):
-            assert pool.submit(call, "extend", (600,), {}).result(20)
-            with pytest.raises(RuntimeError, match="too late"):
-                earlier.run(pool.submit, call, "extend", (600,), {}).result(20)
+        for _ in range(2):
+            call("acquire", (), {"ttl": 600})
+        pool.submit(call, "release", (), {}).result(20)
+        assert call("value", (), {}) == 1
 
 
 def test_a_proxy_runs_wait_for_and_holding_in_the_caller() -> None:

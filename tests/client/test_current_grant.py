@@ -1,15 +1,15 @@
-"""``extend``, ``lost`` and ``release`` reach the grant that their caller means, and no other of its process."""
+"""A grant is a value that means itself from anywhere, and a call that names no grant never acts on another's."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import contextvars
+import pickle
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 import pytest
@@ -18,11 +18,13 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.client import current_grant
 from concoord_ray.errors import GrantLost
-from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.testing import LocalEnsemble
 from concoord_ray.threadingobject import DLock, DSemaphore
 
 WAIT_S = 20
+REMEDY = r"grant = lock\.holding\(ttl=60\).*\n +grant\.extend\(60\)"
+
+pytestmark = pytest.mark.usefixtures("concoord_local")
 
 
 @concoord.replicated
@@ -32,25 +34,57 @@ class Printer:
     def __init__(self) -> None:
         self.lock, self.signals = DLock(), DSemaphore(0)
 
-    def acquire(self, name: str | None = None) -> bool:
-        return self.lock.acquire(ttl=10, name=name)
+    def acquire(self, ttl: float | None = 10) -> bool:
+        return self.lock.acquire(ttl=ttl)
 
     def release(self) -> None:
         self.lock.release()
 
-    def extend(self, seconds: float, name: str | None = None) -> bool:
-        return self.lock.extend(seconds, name=name)
+    def extend(self, seconds: float) -> bool:
+        return self.lock.extend(seconds)
+
+    def inspect(self) -> Any:
+        return self.lock.inspect()
 
     def signal(self) -> int:
         self.signals.release()
         return self.signals.value()
 
 
+@concoord.replicated
+class CarPark:
+    """A user's class without any marks."""
+
+    def __init__(self) -> None:
+        self.places = DSemaphore(2)
+
+    def enter(self) -> bool:
+        return self.places.acquire(blocking=False, ttl=60)
+
+    def leave(self) -> int:
+        self.places.release()
+        return self.places.value()
+
+
 class Kind(NamedTuple):
     make: Callable[[], Any]
     block: str = "holding"
-    release: str = "release"
-    is_shared: bool = False
+    suffix: str = ""
+
+
+class Held:
+    """An object of some kind, with its methods under the same names for all kinds."""
+
+    def __init__(self, kind: Kind) -> None:
+        self.handle = made = kind.make()
+        self.holding: Any = getattr(made, kind.block, None)
+        self.extend = made.extend
+        self.acquire, self.release = (getattr(made, name + kind.suffix) for name in ("acquire", "release"))
+
+    def count(self) -> int:
+        """Return how many grants are live."""
+        one = concoord.get("two") if isinstance(self.handle, concoord.MultiLock) else self.handle
+        return len(one.inspect().holders)
 
 
 KINDS = {
@@ -59,222 +93,373 @@ KINDS = {
     "MultiLock": Kind(lambda: concoord.MultiLock(["one", "two"])),
     "a key's Lock": Kind(lambda: concoord.Lock.options(name="locks").keyed()["key"]),
     "one permit": Kind(concoord.BoundedSemaphore.remote),
-    "two permits": Kind(lambda: concoord.Semaphore.remote(2), is_shared=True),
-    "write": Kind(concoord.RWLock.remote, "write", "release_write"),
-    "read": Kind(concoord.RWLock.remote, "read", "release_read", is_shared=True),
+    "permits": Kind(lambda: concoord.Semaphore.remote(2, holders_only=True)),
+    "write": Kind(concoord.RWLock.remote, "write", "_write"),
+    "read": Kind(concoord.RWLock.remote, "read", "_read"),
+    "a user's": Kind(Printer.remote, "none"),  # type: ignore[attr-defined]
 }
+SHIPPED = [name for name in KINDS if name != "a user's"]
 
 
-class Helper:
-    """A task, a thread or a pool's job that makes calls on request. Each of the three calls in its own way."""
-
-    def __init__(self, how: str, pool: ThreadPoolExecutor) -> None:
-        self.inbox: SimpleQueue[Any] = SimpleQueue()
-        if how == "task":
-            self.task = asyncio.create_task(self.serve_async())
-        elif how == "thread":
-            threading.Thread(target=self.serve, args=(lambda method: method,)).start()
-        else:
-            pool.submit(self.serve, lambda method: lambda *args, **named: ray.get(method.remote(*args, **named)))
-
-    def serve(self, way: Callable[[Any], Any]) -> None:
-        for told, method, args, named in iter(partial(self.inbox.get, timeout=WAIT_S), None):
-            try:
-                told.set_result(way(method)(*args, **named))
-            except RuntimeError as error:
-                told.set_result(error)
-
-    async def serve_async(self) -> None:
-        while asked := await asyncio.to_thread(self.inbox.get, timeout=WAIT_S):
-            told, method, args, named = asked
-            told.set_result(*await asyncio.gather(method.aio(*args, **named), return_exceptions=True))
-
-    async def __call__(self, method: Any, *args: Any, **named: Any) -> Any:
-        """Return the call's result; of an error its type, or "unknown" if it asks for the grant's name."""
-        told: Future[Any] = Future()
-        self.inbox.put((told, method, args, named))
-        result = await asyncio.wait_for(asyncio.wrap_future(told), WAIT_S)
-        if not isinstance(result, Exception):
-            return result
-        return (
-            "unknown" if "pass that name=" in str(result) else GrantLost if isinstance(result, GrantLost) else "error"
-        )
+@pytest.fixture(params=KINDS)
+def held(request: pytest.FixtureRequest, concoord_local: LocalEnsemble) -> Held:
+    return Held(KINDS[request.param])
 
 
-class Requests:
-    """Blocks in asyncio tasks of one process, as in a Serve replica."""
-
-    def __init__(self, how: str) -> None:
-        self.how, self.pool = how, ThreadPoolExecutor(4)
-        self.helpers: list[Helper] = []
-
-    def helper(self) -> Helper:
-        self.helpers.append(Helper(self.how, self.pool))
-        return self.helpers[-1]
-
-    async def enter(self, block: Any) -> tuple[Helper, Callable[[], Any]]:
-        """Return a helper that was started in the block, and a function that ends it and tells if it was lost."""
-        entered, may_leave = asyncio.get_running_loop().create_future(), asyncio.Event()
-
-        async def request() -> bool:
-            with contextlib.suppress(GrantLost):
-                async with block:
-                    entered.set_result(self.helper())
-                    await may_leave.wait()
-                return False
-            return True
-
-        def leave() -> Any:
-            may_leave.set()
-            return task
-
-        task = asyncio.create_task(request())
-        return await asyncio.wait_for(entered, WAIT_S), leave
-
-    def run(self, story: Any) -> None:
-        async def run() -> None:
-            try:
-                await story
-            finally:
-                for helper in self.helpers:
-                    helper.inbox.put(None)
-
-        with self.pool:
-            asyncio.run(run())
-
-
-@pytest.fixture(params=["task", "thread", "job"])
-def requests(request: pytest.FixtureRequest) -> Requests:
-    return Requests(request.param)
-
-
-@pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_a_call_reaches_only_the_grant_that_it_means(
-    concoord_local: LocalEnsemble, requests: Requests, kind: Kind
-) -> None:
-    held = kind.make()
-    block, release = getattr(held, kind.block), getattr(held, kind.release)
-    lost = concoord.get("two").lost if isinstance(held, concoord.MultiLock) else held.lost
-
-    async def story() -> None:
-        stranger = requests.helper()
-        of_a, leave_a = await requests.enter(block(ttl=10, name="a"))
-        hung = await requests.enter(block(ttl=10)) if kind.is_shared else None
-        assert (await of_a(held.extend, 20), await stranger(held.extend, 99)) == (True, "unknown")
-        concoord_local.advance(15)
-        concoord_local.restart()
-        assert hung is None or await hung[1](), "a's heartbeat has kept another's grant alive"
-        assert await stranger(held.extend, 10, name="a") is True
-        concoord_local.advance(10)
-        of_b, leave_b = await requests.enter(block(ttl=60, name="b"))
-        assert (await of_a(lost), await stranger(lost, name="a"), await stranger(lost)) == (True, True, "unknown")
-        for is_in_block in (True, False):
-            assert await of_a(held.extend, 1) is await stranger(held.extend, 1, name="a") is GrantLost
-            assert await stranger(held.extend, 1) == "unknown"
-            assert not is_in_block or await stranger(release) in ("unknown", "error")
-            assert await of_a(release) in (GrantLost, "error")
-            assert await leave_a()
-        concoord_local.advance(59)
-        assert await of_b(held.extend, 5) is True
-        assert not await leave_b()
-
-    requests.run(story())
-
-
-@pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_an_acquire_without_a_block_is_for_what_its_caller_starts_afterwards(
-    concoord_local: LocalEnsemble, requests: Requests, kind: Kind
-) -> None:
-    held = kind.make()
-    acquire, release = getattr(held, kind.release.replace("release", "acquire")), getattr(held, kind.release)
-
-    async def request(*, is_over: bool) -> tuple[Helper, Helper]:
-        before = requests.helper()
-        await asyncio.create_task(acquire.aio(ttl=10))  # As ``asyncio.wait_for`` does.
-        after = requests.helper()
-        assert await after(held.extend, 20) is True
-        if is_over:
-            await release.aio()
-        return before, after
-
-    async def story() -> None:
-        stranger, of_a = await asyncio.create_task(request(is_over=True))
-        _, of_b = await asyncio.create_task(request(is_over=False))
-        assert (await of_a(held.extend, 1), await stranger(held.extend, 1)) == (GrantLost, "unknown")
-        concoord_local.advance(19)
-        assert await of_b(held.extend, 1) is True
-
-    requests.run(story())
-
-
-def test_a_thread_of_a_block_is_freed_without_the_garbage_collector(concoord_local: LocalEnsemble) -> None:
-    with concoord.Lock.remote():
-        (started := threading.Thread()).start()
-    started.join(WAIT_S)
-    assert "run" not in vars(started)
-
-
-def test_the_rule_holds_for_a_lock_in_a_users_class(concoord_local: LocalEnsemble, requests: Requests) -> None:
-    printer = Printer.remote()  # type: ignore[attr-defined]
-
-    async def story() -> None:
-        of_a, leave_a = await requests.enter(printer)
-        assert (await of_a(printer.extend, 1), await of_a(printer.signal)) == (True, 1)
-        concoord_local.advance(1)
-        of_b, leave_b = await requests.enter(printer)
-        assert (await of_a(printer.extend, 1), await leave_a(), await of_a(printer.extend, 1)) == (
-            GrantLost,
-            True,
-            GrantLost,
-        )
-        assert (await of_a(printer.signal), await of_b(printer.extend, 1), await leave_b()) == (2, True, False)
-
-    requests.run(story())
+def only(*names: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("held", names, indirect=True)
 
 
 @pytest.fixture
-def thread(concoord_local: LocalEnsemble) -> Iterator[Callable[..., Any]]:
-    """Make a call in a pool's one thread."""
+def thread() -> Iterator[Callable[..., Any]]:
+    """Make a call as a job of a pool's one thread."""
     with ThreadPoolExecutor(1) as pool:
         yield lambda *args, **named: pool.submit(*args, **named).result(WAIT_S)
 
 
-@pytest.mark.parametrize("cls", [concoord.Lock, concoord.RLock, concoord.Semaphore])
-def test_a_block_is_not_the_next_block_of_its_holder(cls: Any, thread: Callable[..., Any]) -> None:
-    held = cls.remote()
-    with held.holding(ttl=10):
-        earlier = contextvars.copy_context()
-        assert thread(held.extend, 10)
-    with held.holding(ttl=10):
-        assert thread(held.extend, 10), "the pool's thread was started in the first block"
-        with pytest.raises(RuntimeError, match="not known which grant"):
-            contextvars.Context().run(thread, held.extend, 10)
+@pytest.fixture(params=["submit", "to_thread", "anyio"])
+def job(request: pytest.FixtureRequest, thread: Callable[..., Any]) -> Callable[..., Any]:
+    """Make a call as a job of one thread. anyio has a pool of its own, which tells jobs apart only by their context."""
+    if request.param == "submit":
+        return thread
+    run: Any = thread if request.param == "to_thread" else lambda function, *args, **named: function(*args, **named)
+    return lambda *args, **named: run(contextvars.Context().run, *args, **named)
+
+
+def passed_on(grant: Any) -> Any:
+    return pickle.loads(pickle.dumps(grant))
+
+
+def awaited(method: Any, *args: Any) -> Any:
+    async def run() -> Any:
+        return await asyncio.wait_for(method.aio(*args), WAIT_S)
+
+    return asyncio.run(run())
+
+
+# The grant as a value.
+
+
+@only(*SHIPPED)
+@pytest.mark.parametrize("way", ["thread", "task", "pickle"])
+def test_a_grant_means_itself_from_anywhere_and_never_another(
+    concoord_local: LocalEnsemble, held: Held, thread: Callable[..., Any], way: str
+) -> None:
+    def use(grant: Any, method: str, *args: Any) -> Any:
+        bound = getattr(passed_on(grant) if way == "pickle" else grant, method)
+        return awaited(bound, *args) if way == "task" else thread(bound, *args)
+
+    first, second, third = (held.holding(ttl=10) for _ in range(3))
+    assert first.acquire() is use(first, "extend", 20) is True
+    concoord_local.advance(19)
+    concoord_local.restart()
+    assert held.count() == 1
+    concoord_local.advance(1)
+    assert second.acquire() is True
+    use(second, "release")
+    with third:
+        for over in (first, first, second):
+            assert use(over, "lost") is True
+            for method, *args in (("extend", 1), ("release",)):
+                with pytest.raises(GrantLost):
+                    use(over, method, *args)
+        concoord_local.advance(9)
+        assert held.count() == 1
+    assert held.count() == 0
+
+
+@only(*SHIPPED)
+@pytest.mark.parametrize("ending", ["release", "ttl", "session"])
+def test_lost_tells_how_a_grant_has_ended(concoord_local: LocalEnsemble, held: Held, ending: str) -> None:
+    grant = held.holding(ttl=10)
+    assert awaited(grant.acquire) is True
+    with ThreadPoolExecutor(2) as pool:
+        told = [pool.submit(each.lost) for each in (grant, passed_on(grant))]
+        concoord_local.wait_for_waiters(2, WAIT_S)
+        {"release": grant.release, "ttl": partial(concoord_local.advance, 10)}.get(
+            ending, concoord_local.expire_session
+        )()
+        assert [each.result(WAIT_S) for each in told] == [ending != "release"] * 2
+    for _ in range(2):
         with pytest.raises(GrantLost):
-            earlier.run(thread, held.extend, 10)
+            grant.extend(1)
+        assert count_after_a_block(held) == 0
 
 
-def test_an_inner_block_or_a_wait_keeps_the_grant_of_an_rlock(thread: Callable[..., Any]) -> None:
+def count_after_a_block(held: Held) -> int:
+    with held.holding(timeout=0):
+        pass
+    return held.count()
+
+
+@pytest.mark.parametrize("ending", [lambda lock: lock.force_release(), partial(concoord.delete, force=True)])
+def test_the_grant_of_a_multilock_is_lost_with_any_of_its_locks(concoord_local: LocalEnsemble, ending: Any) -> None:
+    one, two = concoord.Lock.remote(), concoord.RLock.remote()
+    grant = concoord.MultiLock([one, two]).holding()
+    grant.acquire()
+    with ThreadPoolExecutor(1) as pool:
+        told = pool.submit(grant.lost)
+        concoord_local.wait_for_waiters(1, WAIT_S)
+        concoord_local.restart()
+        ending(two)
+        assert told.result(WAIT_S) is grant.lost() is True
+    with pytest.raises(GrantLost):
+        grant.release()
+    assert (one.acquire(timeout=WAIT_S), one.inspect().awaiting_loss) == (True, ())
+
+
+@only(*SHIPPED)
+def test_a_grant_may_be_released_before_the_end_of_its_block(held: Held, thread: Callable[..., Any]) -> None:
+    with (grant := held.holding()):
+        thread(grant.release)
+        thread(held.acquire)
+    assert held.count() == 1
+
+
+@only("one permit", "Lock", "write")
+def test_a_block_does_not_release_again_what_another_process_has_released(held: Held) -> None:
+    grant = held.holding()
+    with pytest.raises(GrantLost), grant:  # noqa: PT012
+        passed_on(grant).release()
+        held.holding().acquire()
+    assert held.count() == 1
+
+
+def test_a_value_names_one_grant() -> None:
+    lock = concoord.Lock.remote()
+    grant, waiting = lock.holding(ttl=10), lock.holding(timeout=0)
+    with pytest.raises(RuntimeError, match="Acquire this grant first"):
+        grant.release()
+    with grant as token:
+        assert grant.token == passed_on(grant).token == token
+        assert waiting.acquire() is awaited(waiting.acquire) is hasattr(waiting, "token") is False
+        with pytest.raises(TypeError, match="no arguments"):
+            grant.release(token)  # type: ignore[call-arg]
+    with pytest.raises(GrantLost, match="again for each"):
+        grant.acquire()
+    with grant, pytest.raises(RuntimeError, match="entered twice"):
+        grant.lost()
+    assert waiting.acquire() is True
+
+
+def test_the_grant_of_an_inner_block_releases_an_rlock_once_and_outlasts_a_wait(thread: Callable[..., Any]) -> None:
     lock = concoord.RLock.remote()
-    condition = concoord.Condition.remote(lock)
-    with lock.holding(ttl=10):
-        with lock, condition:
-            assert thread(lock.extend, 10)
+    condition, inner = concoord.Condition.remote(lock), lock.holding()
+    with (outer := lock.holding(ttl=10)):
+        with inner, condition:
             condition.wait(0)
-        assert thread(lock.extend, 10)
+            assert thread(inner.extend, 10) is lock.extend(10) is True
+        with pytest.raises(GrantLost):
+            inner.release()
+        assert thread(outer.extend, 10)
+    assert not lock.locked()
 
 
-def test_the_end_of_a_block_releases_its_own_permit(concoord_local: LocalEnsemble) -> None:
+def test_a_grant_releases_no_more_permits_than_it_has_left(thread: Callable[..., Any]) -> None:
+    permits = concoord.Semaphore.remote(3)
+    grant = permits.holding(n=2)
+    grant.acquire()
+    thread(permits.release)
+    permits.acquire(name="another")
+    with pytest.raises(GrantLost, match="a part"):
+        grant.release()
+    assert (permits.value(), [each.name for each in permits.inspect().holders]) == (2, ["another"])
+
+
+# Releases that name no grant.
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+def test_the_callbacks_of_a_bounded_executor_release_its_permits_and_spare_a_grant(ttl: int | None) -> None:
+    permits = concoord.BoundedSemaphore.remote(4)
+    grant = permits.holding(ttl=ttl and 30)
+    grant.acquire()
+    with ThreadPoolExecutor(2) as pool:
+        go_on = threading.Event()
+        for _ in range(3):
+            permits.acquire(ttl=ttl)
+            pool.submit(go_on.wait, WAIT_S).add_done_callback(lambda _: permits.release())
+        go_on.set()
+    grant.release()
+    assert permits.value() == 4
+
+
+def test_anybody_may_release_what_a_users_unmarked_method_has_acquired(thread: Callable[..., Any]) -> None:
+    car_park = CarPark.remote()  # type: ignore[attr-defined]
+    assert [car_park.enter(), car_park.enter(), thread(car_park.leave), thread(car_park.leave)] == [True, True, 1, 2]
+
+
+@only("permits")
+def test_requests_release_what_their_helpers_have_acquired(held: Held) -> None:
+    async def request() -> None:
+        await asyncio.create_task(asyncio.to_thread(held.acquire, ttl=60))
+        await asyncio.sleep(0)
+        await held.release.aio()
+
+    async def serve() -> None:
+        await asyncio.wait_for(asyncio.gather(*(request() for _ in range(4))), WAIT_S)
+
+    asyncio.run(serve())
+    assert held.handle.value() == 2
+
+
+@only("Lock", "MultiLock", "one permit", "a user's")
+def test_a_block_that_has_ended_does_not_bind_the_release_of_its_tasks(held: Held, thread: Callable[..., Any]) -> None:
+    with held.handle:
+        earlier = contextvars.copy_context()
+    held.acquire(ttl=None)
+    thread(earlier.run, held.release)
+    assert held.count() == 0
+
+
+@only(*(name for name in KINDS if name != "permits"))
+def test_a_late_release_by_a_pool_frees_nothing(concoord_local: LocalEnsemble, held: Held, job: Any) -> None:
+    job(held.acquire, ttl=1)
+    concoord_local.advance(1)
+    job(held.acquire, ttl=60)
+    with pytest.raises(GrantLost, match=REMEDY):
+        job(held.release)
+    assert held.count() == 1
+    job(held.release)
+    assert held.count() == 0
+
+
+def test_a_job_uses_its_own_grant_although_another_hangs(concoord_local: LocalEnsemble, held: Held, job: Any) -> None:
+    def work() -> None:
+        held.acquire(ttl=10)
+        held.extend(10)
+        held.release()
+
+    job(held.acquire, ttl=1)
+    concoord_local.advance(1)
+    job(work)
+    assert held.count() == 0
+
+
+def test_a_caller_may_leave_its_expired_grant_behind(concoord_local: LocalEnsemble, held: Held) -> None:
+    held.acquire(ttl=1)
+    concoord_local.advance(1)
+    held.acquire(ttl=10)
+    held.extend(10)
+    held.release()
+    assert held.count() == 0
+
+
+@only(*SHIPPED)
+@pytest.mark.parametrize("ttl", [None, 10])
+def test_a_holder_may_release_and_acquire_again_inside_its_block(held: Held, ttl: int | None) -> None:
+    with held.holding(ttl=ttl):
+        held.release()
+        held.acquire(ttl=ttl)
+    assert held.count() == 0
+
+
+def test_anybody_may_release_or_signal_as_in_threading(thread: Callable[..., Any]) -> None:
+    lock, permits = concoord.Lock.remote(), concoord.Semaphore.remote(2)
+    with lock:
+        thread(lock.release)
+        lock.acquire()
+    with permits, permits:
+        for _ in range(3):
+            thread(permits.release)
+    assert (lock.locked(), permits.value()) == (False, 5)
+
+
+# Calls of ``extend`` and ``lost`` that name no grant.
+
+
+@pytest.mark.parametrize("second", ["the same thread", "another thread"])
+def test_a_job_does_not_extend_what_an_earlier_job_has_acquired(job: Any, second: str) -> None:
     permits = concoord.Semaphore.remote(2)
-    with permits.holding(ttl=1, name="outer"):
-        with permits.holding(ttl=60):
-            lost = permits.lost.remote()
-        assert (ray.get(lost, timeout=WAIT_S), [each.name for each in permits.inspect().holders]) == (False, ["outer"])
+    job(permits.acquire, ttl=600)
+    with ThreadPoolExecutor(1) as other:
+        (job if second == "the same thread" else other.submit)(permits.acquire, ttl=600)
+    for call in (partial(permits.extend, 2), permits.lost):
+        with pytest.raises(RuntimeError, match=f"not known(?s:.*){REMEDY}"):
+            job(call)
 
 
-def test_a_name_means_one_grant(thread: Callable[..., Any]) -> None:
+def test_a_pools_thread_extends_its_grant_if_the_process_has_no_other(held: Held, thread: Callable[..., Any]) -> None:
+    thread(held.acquire, ttl=10)
+    assert thread(held.extend, 10) is True
+    with pytest.raises(RuntimeError, match=REMEDY):
+        held.extend(10)
+
+
+@only("permits", "Lock")
+def test_generators_in_two_blocks_do_not_renew_each_other(concoord_local: LocalEnsemble, held: Held) -> None:
+    def pages() -> Iterator[Any]:
+        with contextlib.suppress(GrantLost), held.holding(ttl=10):
+            yield
+            with pytest.raises(RuntimeError, match="not known which grant"):
+                held.extend(10)
+            yield
+
+    first, second = pages(), pages()
+    next(first)
+    concoord_local.advance(10 if "Lock" in repr(held.handle) else 0)
+    assert [next(second), next(first), next(second), *first, *second] == [None] * 3
+    assert held.count() == 0
+
+
+def test_a_block_in_another_context_is_no_candidate_but_its_grant_works(job: Any) -> None:
+    """FastAPI enters and leaves a dependency in two jobs of a pool."""
+
+    def dependency() -> Iterator[Any]:
+        with (grant := lock.holding(ttl=30)):
+            yield grant
+
+    lock, entered = concoord.Lock.remote(), dependency()
+    grant = job(next, entered)
+    with pytest.raises(RuntimeError, match=REMEDY):
+        awaited(lock.extend, 30)
+    assert (awaited(grant.extend, 30), job(list, entered), lock.locked()) == (True, [], False)
+
+
+def test_a_heartbeat_task_renews_only_the_grant_of_its_block(concoord_local: LocalEnsemble, held: Held) -> None:
+    def heartbeat(context: contextvars.Context, seconds: float) -> Any:
+        return context.run(awaited, held.extend, seconds)
+
+    def block() -> Any:
+        return held.holding(ttl=10) if held.holding else held.handle
+
+    with contextlib.ExitStack() as first:
+        first.enter_context(block())
+        of_first = contextvars.copy_context()
+        assert heartbeat(of_first, 20) is True
+        concoord_local.advance(20)
+        with pytest.raises(GrantLost):
+            heartbeat(of_first, 1)
+        with pytest.raises(GrantLost):
+            first.close()
+    with block():
+        with pytest.raises(GrantLost):
+            heartbeat(of_first, 1)
+        assert heartbeat(contextvars.copy_context(), 60) is True
+        concoord_local.advance(59)
+
+
+def test_a_task_of_a_block_means_what_it_has_acquired_itself(concoord_local: LocalEnsemble) -> None:
+    async def child() -> None:
+        await permits.acquire.aio(ttl=10, name="own")
+        await permits.extend.aio(1)
+        async with permits.holding(ttl=10, name="inner"):
+            await asyncio.to_thread(permits.extend, 5)
+            concoord_local.advance(4)
+            assert [each.name for each in permits.inspect().holders] == ["outer", "inner"]
+
+    permits = concoord.Semaphore.remote(3)
+    with permits.holding(ttl=10, name="outer"):
+        asyncio.run(child())
+        concoord_local.advance(5)
+
+
+def test_a_caller_with_several_permits_must_name_one(thread: Callable[..., Any]) -> None:
     permits = concoord.Semaphore.remote(4)
     for name in ("twice", "twice", "once"):
-        permits.acquire(name=name)
+        permits.acquire(name=name, ttl=10)
+    with pytest.raises(RuntimeError, match=REMEDY):
+        permits.extend(10)
     for n, name, told in ((1, "twice", "2 unreleased"), (2, "once", "has 1"), (1, "never", "too late")):
         with pytest.raises(RuntimeError, match=told):
             thread(permits.release, n, name=name)
@@ -282,17 +467,23 @@ def test_a_name_means_one_grant(thread: Callable[..., Any]) -> None:
     assert [each.name for each in permits.inspect().holders] == ["twice", "twice"]
 
 
-def test_anybody_may_still_release_or_signal_as_in_threading(thread: Callable[..., Any]) -> None:
-    lock, permits = concoord.Lock.remote(), concoord.Semaphore.remote(2)
-    lock.acquire()
-    thread(lock.release)
-    with permits, permits:
-        for _ in range(3):
-            thread(permits.release)
-    assert (lock.locked(), permits.value()) == (False, 5)
+# Blocks.
 
 
-@pytest.mark.usefixtures("concoord_local")
+def test_the_end_of_a_block_releases_its_own_permit() -> None:
+    permits = concoord.Semaphore.remote(2)
+    permits.acquire(ttl=1, name="outer")
+    for ttl in (60, None):
+        with permits.holding(ttl=ttl):
+            lost = permits.lost.remote()
+        assert (ray.get(lost, timeout=WAIT_S), [each.name for each in permits.inspect().holders]) == (False, ["outer"])
+
+
+def test_a_block_leaves_the_other_primitives_of_a_users_class_alone() -> None:
+    with (printer := Printer.remote()):  # type: ignore[attr-defined]
+        assert [printer.signal(), printer.signal()] == [1, 2]
+
+
 def test_a_block_that_another_thread_has_ended_does_not_bind_its_holder(thread: Callable[..., Any]) -> None:
     def story() -> None:
         lock.__enter__()
@@ -315,40 +506,17 @@ def test_an_exit_by_hand_does_not_choose_among_the_blocks_of_others(thread: Call
         thread(permits.__exit__)
 
 
-def of_key(key: int, object_id: int = 1) -> ObjectInfo:
-    return ObjectInfo(object_id, None, "Lock", {}, family=1, key_text=str(key))
+def test_a_block_ends_for_its_thread_with_its_ray_task() -> None:
+    block = contextvars.Context().run(current_grant.BlockContext, Printer, (), "3@task")
+    assert [block.is_left_by(caller) for caller in ("3@task", "2@task", "3@next task")] == [False, False, True]
 
 
-def test_a_call_belongs_to_the_innermost_block_of_its_object_that_its_caller_has_not_left() -> None:
-    def block_of(caller: str, key: int = 1, *, is_acquire: bool = False) -> Any:
-        return current_grant.current_block(story, of_key(key, object_id=5), caller, is_acquire=is_acquire)
-
-    def story() -> None:
-        first, second = (current_grant.before_acquire(story, of_key(1), "1") for _ in range(2))
-        assert first.number < second.number
-        assert [block_of("1"), block_of("1", is_acquire=True), block_of("2")] == [None, second, second]
-        assert block_of("2", key=2) is None
-        outer, inner = (current_grant.BlockContext(story, [of_key(1)], "3@task") for _ in range(2))
-        outer.enter()
-        inner.enter()
-        assert current_grant.before_acquire(story, of_key(1), "3@task") == block_of("2@task") == inner.id
-        assert block_of("3@next task") == second
-        of_another = current_grant.before_acquire(story, of_key(1), "2")
-        outer.leave()
-        assert [each.id for each in current_grant.running_blocks()] == [second, inner.id, of_another]
-        current_grant.running_blocks()[-1].leave()
-        assert [each.id for each in current_grant.running_blocks()] == [second, inner.id]
-
-    contextvars.Context().run(story)
-
-
-def test_only_open_with_blocks_pile_up_in_a_chain_of_tasks() -> None:
+def test_only_open_blocks_pile_up_in_a_chain_of_tasks() -> None:
     context, lasting = contextvars.Context(), current_grant.BlockContext(Printer, (), "1")
     context.run(lasting.enter)
-    for key in range(current_grant._MOST_ENDED):
+    for _ in range(2 * current_grant._MOST_ENDED):
         block = current_grant.BlockContext(Printer, (), "1")
         context.run(block.enter)
         block.leave()
-        context.run(current_grant.before_acquire, Printer, of_key(key), "1")
     blocks = context[current_grant._blocks]
     assert (blocks[0], len(blocks)) == (lasting, current_grant._MOST_ENDED + 2)

@@ -22,7 +22,8 @@ print(ray.get_runtime_context().gcs_address)
 time.sleep(900)
 """
 WITH_THE_OLD_ENSEMBLE = """
-import sys, pytest, ray, concoord_ray as concoord
+import copy, sys, pytest, ray, concoord_ray as concoord
+from concurrent.futures import ThreadPoolExecutor
 ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
     with pytest.raises(concoord.OtherVersion, match="'old' has 0.3.0"):
@@ -34,6 +35,18 @@ servers["an item"] = server
 with pytest.raises(Exception, match="ActorHandle is from a later release"):
     servers[server] = "a key"
 assert servers.items() == [("an item", server)]
+permits = concoord.Semaphore.options(ensemble="old").remote(2)
+grant = permits.holding(ttl=600)
+with ThreadPoolExecutor(1) as pool:
+    assert grant.acquire() and pool.submit(grant.extend, 600).result()
+    with pytest.raises(concoord.OtherVersion, match="another process"):
+        copy.copy(grant).release()
+    pool.submit(permits.acquire, ttl=600, name="a job's").result()
+    assert "not known which grant" in str(pool.submit(permits.extend, 0.001).exception())
+    pool.submit(grant.release).result()
+assert [each.name for each in permits.inspect().holders] == ["a job's"]
+with (grant := concoord.RWLock.options(ensemble="old").remote().write(ttl=600)), pytest.raises(concoord.OtherVersion):
+    grant.release()
 """
 OWN_PACKAGE = """
 import sys, ray, concoord_ray as concoord

@@ -37,7 +37,7 @@ class Resident:
         self.counter = concoord.get("counter", ensemble=ensemble)
         self.semaphore = concoord.get("semaphore", ensemble=ensemble)
         self.lock = concoord.get("lock", ensemble=ensemble)
-        self.lock.acquire()
+        token = self.lock.acquire_fenced()
         self.told: list[BaseException | bool] = []
         self.counter.increment()
         self.parked = self.semaphore.acquire.remote()
@@ -45,7 +45,7 @@ class Resident:
         self.failed: list[BaseException] = []
         self.calling = threading.Thread(target=self._keep_calling, daemon=True)
         self.calling.start()
-        for wait in (self.semaphore.acquire, self.lock.lost, self.semaphore.acquire):
+        for wait in (self.semaphore.acquire, lambda: self.lock.lost(token), self.semaphore.acquire):
             threading.Thread(target=self._wait, args=(wait,), daemon=True).start()
 
     def _wait(self, wait: Any) -> None:

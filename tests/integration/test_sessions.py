@@ -143,9 +143,10 @@ def test_a_process_may_hold_the_gil_for_long_if_it_holds_nothing_or_has_a_lease(
 HOLD_AND_AWAIT_LOSS = """
 import threading
 lock = concoord.Lock.options(name="lock", ensemble=name).remote()
-print(lock.acquire(), flush=True)
+grant = lock.holding()
+print(grant.acquire(), flush=True)
 ref = lock.lost.remote()
-direct = threading.Thread(target=lambda: print("direct", lock.lost(), flush=True))
+direct = threading.Thread(target=lambda: print("direct", grant.lost(), flush=True))
 direct.start()
 print("remote", ray.get(ref), flush=True)
 direct.join()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -47,7 +48,7 @@ def begin(request: pytest.FixtureRequest) -> Iterator[Begin]:
                 return future
             if request.param == "aio":
                 return asyncio.run_coroutine_threadsafe(mine.aio(*args, **kwargs), loop)
-            return pool.submit(mine, *args, **kwargs)
+            return pool.submit(contextvars.copy_context().run, mine, *args, **kwargs)
 
         yield call
         loop.call_soon_threadsafe(loop.stop)

@@ -7,13 +7,14 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
 from concoord_ray.protocol.callers import BlockId
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION
-from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle
+from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_0_3, RULES_VERSION
+from tests.objects.calls import RestoredStory, Story, outcome
+from tests.state_machine.log import Handle, calling
 
 EXCLUSIVE = pytest.mark.parametrize(
     ("cls", "acquire", "release"),
@@ -394,6 +395,34 @@ def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: l
             assert story.does(who, "acquire", False, n=n, ttl=ttl or None) == {who: n <= free}
             believed |= {who: (n, now + (ttl or len(steps)))} if n <= free else {}
         story.passes(1)
+
+
+@pytest.mark.parametrize(
+    ("rules_version", "knows_jobs", "told"),
+    [(RULES_VERSION, True, None), (RULES_VERSION, False, RuntimeError), (RULES_0_3, True, RuntimeError)],
+)
+def test_callers_and_logs_of_release_0_3_keep_their_rule(
+    monkeypatch: pytest.MonkeyPatch, rules_version: int, knows_jobs: bool, told: Any
+) -> None:
+    """That release has logged the calls of later callers with all their fields, and has read only its own."""
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
+    story = Story(Semaphore, 2)
+    for _ in range(2):
+        story.does("a:1", "acquire", ttl=5, within=BlockId("", 7, job=7 * knows_jobs))
+    assert story.does("a:1", "extend", 5, within=BlockId("", 7, job=7 * knows_jobs))["a:1"] is (
+        RuntimeError if told is None else True
+    )
+    release = replace(calling(story.object_id, "release", owner="2"), knows_jobs=knows_jobs)
+    assert outcome(story.session("a").ask(release)) is told
+
+
+def test_release_0_3_has_taken_the_job_of_a_later_caller_for_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_3)
+    story = Story(Semaphore, 2)
+    for job in (7, 8):
+        story.does("a", "acquire", name=str(job), within=BlockId("", job, job=job))
+    story.does("a", "release", within=BlockId("", 8, job=8))
+    assert names(story) == ["7"]
 
 
 def test_a_forced_release_in_a_log_of_the_first_rules_is_replayed_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:

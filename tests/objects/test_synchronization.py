@@ -22,7 +22,7 @@ from concoord_ray.runtime.methods import method_flags
         (MethodFlag.PARKS | MethodFlag.TAKES, "", "acquire", "acquire acquire_fenced acquire_all"),
         (MethodFlag.GIVES_BACK, "", "release", "release release_all"),
         (MethodFlag.IN_CALLER, "", "holding", "holding"),
-        (MethodFlag.PARKS | MethodFlag.AWAITS_LOSS, "", "lost", "lost"),
+        (MethodFlag.PARKS | MethodFlag.AWAITS_LOSS, "", "lost", "lost lost_all"),
     ],
 )
 def test_each_method_has_its_flags(flags: MethodFlag, of_counter: str, of_semaphore: str, of_lock: str) -> None:

@@ -242,14 +242,20 @@ def a_ttl_ends_unless_it_is_extended(call: Call) -> Any:
     return is_lost, too_late, call(lock.acquire, timeout=SHORT_S), outcome(concoord.delete, lock)
 
 
-@gives((True, "GrantLost", "RuntimeError", True))
-def a_thread_means_the_grant_of_its_block(call: Call) -> Any:
+@gives((True, "GrantLost", "RuntimeError", "RuntimeError", True, 2))
+def a_thread_needs_the_grant_to_renew_it_but_not_to_release(call: Call) -> Any:
     permits = concoord.Semaphore.remote(2)
-    with ThreadPoolExecutor(1) as thread, permits.holding(ttl=LONG_S, name="outer"):
-        with pytest.raises(concoord.GrantLost), permits.holding(ttl=SHORT_S):
-            inner = [thread.submit(outcome, call, *each).result() for each in ([permits.lost], [permits.extend, 1])]
-        unnamed = outcome(call, permits.lost, name="inner")
-        return *inner, unnamed, thread.submit(call, permits.extend, LONG_S).result()
+    outer, inner = permits.holding(ttl=LONG_S), permits.holding(ttl=SHORT_S)
+    with ThreadPoolExecutor(1) as thread:
+        with outer:
+            with pytest.raises(concoord.GrantLost), inner:
+                told = [thread.submit(outcome, *each).result() for each in ([inner.lost], [inner.extend, 1])]
+            told += outcome(call, permits.lost, name="inner"), thread.submit(outcome, call, permits.extend, 1).result()
+            told.append(thread.submit(outer.extend, LONG_S).result())
+        for _ in range(2):
+            call(permits.acquire, ttl=LONG_S)
+        list(thread.map(call, [permits.release] * 2))
+    return *told, permits.value()
 
 
 @gives(([1, 2, 3], 1, ["job"]))

@@ -57,11 +57,28 @@ def locks() -> None:
     concoord.RateLimiter.remote(rate=20).set_rate(0, burst=2)
     with lock.holding(ttl=5), concoord.Semaphore.remote().holding(ttl=5):
         assert_type(concoord.Semaphore.remote().lost(name="job"), bool)
+    with lock.holding() as token, concoord.RWLock.remote().read() as is_held:
+        assert_type((token, is_held), tuple[int, bool])
 
     lock.aquire()  # type: ignore[operator]
     lock.aquire.remote()  # type: ignore[attr-defined]
     lock.acquire.remote(nonsense=1)  # type: ignore[call-overload]
     concoord.Semaphore.remote("4")  # type: ignore[arg-type]
+
+
+async def grants(lock: concoord.RLock, permits: concoord.Semaphore, either: concoord.RWLock) -> None:
+    grant = assert_type(lock.holding(ttl=5), concoord.FencedGrant)
+    assert_type((grant.acquire(), grant.token, grant.extend(5), await grant.lost.aio()), tuple[bool, int, bool, bool])
+    assert_type(concoord.MultiLock([lock]).holding(ttl=5), concoord.FencedGrant)
+    for other in (permits.holding(n=2), either.read(), either.write()):
+        assert_type(other, concoord.Grant[bool])
+        assert_type(await other.acquire.aio() and await other.extend.aio(1.5), bool)
+        assert_type(await other.release.aio(), None)
+
+    grant.extend("5")  # type: ignore[arg-type]
+    grant.release(1)  # type: ignore[call-arg]
+    grant.lost.remote()  # type: ignore[attr-defined]
+    _ = permits.holding().token  # type: ignore[attr-defined]
 
 
 async def families() -> None:
