@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
 
+NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
+
 
 class RayFunctions(NamedTuple):
     """The functions of ``ray_private.actor_handles``, which this module must not import."""

@@ -194,6 +194,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             )
         if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
             return actor_handles.reduce_of_ray(obj)
+        if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
+            raise TypeError(actor_handles.NOT_BY_RAY_CLIENT)
         if kind is io.TextIOWrapper:  # cloudpickle would turn it into a StringIO with the file's present contents.
             if obj in (sys.stdout, sys.stderr):
                 return NotImplemented

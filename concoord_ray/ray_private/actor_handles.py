@@ -7,9 +7,10 @@ from typing import Any
 
 import ray
 
+from concoord_ray.pickling.actor_handles import NOT_BY_RAY_CLIENT
 from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.ray_private import find, signs_of_change
-from concoord_ray.ray_private.worker import own_job
+from concoord_ray.ray_private.worker import is_ray_client, own_job
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +53,8 @@ def failed_call(text: str) -> ray.ObjectRef[Any]:
 
     If Ray's internals change: the error has Ray's default text.
     """
+    if is_ray_client():  # The actor may well be alive.
+        raise TypeError(NOT_BY_RAY_CLIENT)
     error = ray.exceptions.ActorDiedError()
     error.error_msg = text
     if not own_job():

@@ -42,3 +42,14 @@ def test_a_handle_of_a_former_cluster_fails_only_when_it_is_called() -> None:
         ray.get(found["old"].ping.options(name="call").remote())
     with pytest.raises(RuntimeError, match="make the call in the caller"):
         servers.alter_and_get("old", lambda server: server.ping.remote())
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_ray_client_is_told_to_use_a_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    servers = concoord.Map.remote({"stored": handle(1)})
+    of_client = type("ClientActorHandle", (), {"__module__": "ray.util.client.common"})()  # The real one needs gRPC.
+    with pytest.raises(TypeError, match="Use a task"):
+        servers.set("new", of_client)
+    monkeypatch.setattr("concoord_ray.ray_private.actor_handles.is_ray_client", lambda: True)
+    with pytest.raises(TypeError, match="Use a task"):
+        servers["stored"].ping.remote()
