@@ -1,6 +1,6 @@
 """Define the settings of an ensemble: its size, its disks, its timeouts and its limits.
 
-The ``Config`` is fixed when the ensemble is created, and is the same for all members and clients.
+The ``Config`` is fixed for one run of the ensemble, and is the same for all its members.
 """
 
 from __future__ import annotations

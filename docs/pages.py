@@ -54,7 +54,7 @@ REFERENCE = {
     "saved-state": (
         "Archives and backups",
         "[Keeping state](../docs/keeping-state.md) and [Undo](../docs/undo.md) show these functions at work.",
-        "flush take_over backup restore recover",
+        "restart flush take_over backup restore recover",
     ),
     "status": (
         "Status and inspection",

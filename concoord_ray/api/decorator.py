@@ -533,7 +533,7 @@ def _warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
     if _compared.get(cls) != plan.run_id and _has_ray() and (found := differing_libraries(plan, cls)):
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
-            f"{'; '.join(found)}. Install the same on every node, or start an ensemble with init(runtime_env=...)."
+            f"{'; '.join(found)}. Install the same on every node, or call concoord.restart(runtime_env=...)."
         )
         _warn(text, LibraryMismatch)
     _compared[cls] = plan.run_id

@@ -249,8 +249,8 @@ def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: 
 
     Use it when this cluster's classes need libraries that the other cluster lacks. The hand-over is an orderly one: no
     call is lost, and callers in both clusters keep their sessions and notice only a pause. The other cluster becomes a
-    guest, so it takes over again if this one ends. If its Python or its release of this package cannot call this one's,
-    its callers get errors instead.
+    guest, so it takes over again if this one ends, unless it has an earlier release of this package. If it has another
+    Python, or a release before 0.3.0, its callers get errors.
 
     This does what ``init`` does with these ``settings``, and no more if no other cluster owns the archive. Raises
     ConfigurationError without an archive, or if the hand-over has not ended after ``timeout_s``. Safe to repeat.
@@ -284,6 +284,8 @@ def start_or_attach(
             if gcs.find_current(plan) is None or gcs.find_for_clients(plan) is not None:
                 raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
         else:
+            if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
+                _warn_once(run.way_back)
             for note in (*notes_on_ray(), *(find_closed_ports(plan) if is_start else ())):
                 _warn_once(note)
             if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.

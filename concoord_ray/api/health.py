@@ -147,7 +147,8 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         own = _status_of_guest(run, own)
     elif run is not None and run.obstacle and run.waits_for != Reason.WRITER:  # That has its own note.
         own = dataclasses.replace(own, notes=(*own.notes, run.obstacle))
-    return dataclasses.replace(own, notes=(*own.notes, *starved, *notes_on_ray()))
+    way_back = [run.way_back] if run is not None and run.way_back else []
+    return dataclasses.replace(own, notes=(*own.notes, *way_back, *starved, *notes_on_ray()))
 
 
 def find_closed_ports(plan: Plan) -> list[str]:

@@ -29,6 +29,8 @@ The rules:
   the next owner has watched. A restore to a wall time is refused unless the log has one state for it (``timeline``).
 - A10. A fenced run may have calls that the chain lacks. It is over only when it has saved its last state as a backup:
   under ``fenced/``, where nothing deletes it, or on a disk if the bucket refuses.
+- A11. An archive never passes to an earlier release of this package. Before a later one claims it, that copies the last
+  snapshot to ``updates/``, where nothing deletes it. That copy is the **way back**.
 
 **One cluster** writes and ends like this:
 

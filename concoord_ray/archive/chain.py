@@ -34,7 +34,7 @@ from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.thread_pool import ThreadPool
 
-_LOG, _SNAPSHOTS, _FENCED = "log", "snapshots", "fenced"
+_LOG, _SNAPSHOTS, _FENCED, _UPDATES = "log", "snapshots", "fenced", "updates"
 #: The number of manifests that a restore downloads at once.
 AT_ONCE = 16
 #: How many further manifests a search tries in place of one that is damaged or missing.
@@ -233,6 +233,11 @@ class Chain:
         """Write the last state of a fenced run beside the chain, as a backup, and return its URL (Rule A10)."""
         key = f"{_FENCED}/{fenced_name(snapshot)}"
         self.bucket.put(key, file_pieces(data, ensemble=ensemble, slot=snapshot.slot))
+        return self.bucket.url_of(key)
+
+    def keep(self, snapshot: SnapshotRef, name: str) -> str:
+        """Copy a snapshot to a place where retention does not delete it, and return the copy's URL (Rule A11)."""
+        self.bucket.put(key := f"{_UPDATES}/{name}", [self.bucket.get(snapshot.key) or b""])
         return self.bucket.url_of(key)
 
     def prune(self, last: Manifest, retention_s: float) -> None:

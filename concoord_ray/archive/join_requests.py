@@ -10,6 +10,9 @@ time replace each other's requests, and ask again.
 
 A guest whose members are ready leaves an **offer** with their addresses. It is never taken back, since the owner hands
 over only to members that answer. An offer without members says that a cluster is about to start them.
+
+Offers and requests name their cluster's release. The owner ignores those of an earlier release, which could not read
+the archive. Such a cluster gets the secret all the same, so its processes can call.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from Cryptodome.PublicKey import ECC
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.manifest import Successor
+from concoord_ray.protocol.releases import RELEASE, UNNAMED, is_older
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +40,11 @@ class _OwnerRequest(msgspec.Struct, frozen=True):
     run_id: str
     public_key: bytes = b""
     successor: Successor | None = None
+    release: str = UNNAMED
+
+
+class _Offer(Successor, frozen=True):
+    release: str = UNNAMED
 
 
 class _SealedSecret(msgspec.Struct, frozen=True):
@@ -48,7 +57,7 @@ class _SealedSecret(msgspec.Struct, frozen=True):
 
 def ask_for_hand_over(bucket: Bucket, run_id: str, successor: Successor) -> None:
     """Ask a run to release the archive to ``successor``. Safe to repeat. Raises ArchiveUnavailable."""
-    bucket.put(_REQUEST, [msgspec.msgpack.encode(_OwnerRequest(run_id, successor=successor))])
+    bucket.put(_REQUEST, [msgspec.msgpack.encode(_OwnerRequest(run_id, successor=successor, release=RELEASE))])
 
 
 def withdraw_request(bucket: Bucket) -> None:
@@ -58,20 +67,21 @@ def withdraw_request(bucket: Bucket) -> None:
 
 def offer(bucket: Bucket, run_id: str, guest: Successor) -> None:
     """Tell a run that this guest is to take over from it. Safe to repeat. Raises ArchiveUnavailable."""
-    bucket.put(f"{_OFFERS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(guest)])
+    offered = _Offer(guest.cluster, guest.run_id, guest.members, RELEASE)
+    bucket.put(f"{_OFFERS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(offered)])
 
 
 def find_offers(bucket: Bucket, run_id: str) -> list[Successor]:
-    """Return the offers to a run, and delete those to earlier runs. Raises ArchiveUnavailable."""
+    """Return the offers that a run may accept, and delete those to earlier runs. Raises ArchiveUnavailable."""
     keys = {f"{_OFFERS}/{name}": name.startswith(f"{run_id}-") for name in bucket.children(_OFFERS)}
     bucket.delete([key for key, is_meant in keys.items() if not is_meant])
     found = []
     for key in filter(keys.get, keys):
         try:
-            found.append(msgspec.msgpack.decode(bucket.get(key) or b"", type=Successor))
+            found.append(msgspec.msgpack.decode(bucket.get(key) or b"", type=_Offer))
         except ValueError as error:
             logger.warning("%s is damaged: %s", bucket.url_of(key), error)
-    return found
+    return [Successor(each.cluster, each.run_id, each.members) for each in found if not is_older(each.release, RELEASE)]
 
 
 class JoinRequest:
@@ -133,6 +143,10 @@ class JoinHandler:
         try:
             request = msgspec.msgpack.decode(encoded, type=_OwnerRequest)
             if request.run_id != self._run_id:
+                return None
+            if request.successor is not None and is_older(request.release, RELEASE):
+                text = "%s is not handed over to a cluster with release %s, which cannot read what %s has written"
+                logger.warning(text, self._bucket.url, request.release, RELEASE)
                 return None
             if request.successor is not None:
                 self.asked_by = request.successor

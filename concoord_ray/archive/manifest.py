@@ -19,6 +19,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
+from concoord_ray.protocol.releases import FIRST_PROTOCOL, UNNAMED
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
@@ -54,12 +55,19 @@ class RunInfo(msgspec.Struct, frozen=True):
     secret_id: str = ""
     #: The URL at which it has the archive, by which a copy is recognized. Releases up to 0.2.0 wrote none.
     url: str = ""
+    #: Its release of this package. An earlier release cannot read what it writes.
+    release: str = UNNAMED
 
     @property
     def config(self) -> Config:
         """The settings with which the run executes its log."""
         known: dict[str, Any] = {name: self.settings[name] for name in Config.__struct_fields__ & self.settings.keys()}
         return Config(**known)
+
+    @property
+    def can_hand_over(self) -> bool:
+        """Whether the run reads requests for a hand-over. Release 0.1.0 does not."""
+        return self.protocol != FIRST_PROTOCOL
 
     @property
     def retention_s(self) -> float:
@@ -111,7 +119,7 @@ class Successor(msgspec.Struct, frozen=True):
 
     #: The id of that cluster's first run (``Plan.first_run_id``).
     cluster: str
-    #: Its waiting run, and that run's replicas and registries. Both are empty if the cluster cannot be a guest.
+    #: Its waiting run, and that run's replicas and registries, to which the owner sends its clients. Both may be empty.
     run_id: str = ""
     members: tuple[Contact, ...] = ()
 

@@ -42,6 +42,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.releases import RELEASE, is_older
 
 
 class OwnershipState(str, enum.Enum):
@@ -547,20 +548,26 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
 def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
     """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
     owner, run = last.owner, record.run
-    state = OwnershipState.GUEST if _may_own(record, seen) else OwnershipState.CLIENT
-    asks = state is OwnershipState.GUEST and record.desired is DesiredState.OWN
+    may_succeed = _may_own(record, seen) and not is_older(RELEASE, owner.release)
+    state = OwnershipState.GUEST if may_succeed else OwnershipState.CLIENT
+    asks = may_succeed and record.desired is DesiredState.OWN
+    is_ready = run is not None and record.state is OwnershipState.GUEST and _may_follow(run, owner)
     if run is None or not _shares_clients(record, owner):
         if record.desired is DesiredState.LEAVE:
             return End()
         if not seen.owner_answers:
             return Wait(Reason.SILENCE)
-        if not seen.can_call_owner:
-            return AskForHandOver() if asks else End(EndReason.OTHER_OWNER)
-        return Begin(state, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
+        if seen.can_call_owner:
+            return Begin(state, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
+        if not (asks and owner.can_hand_over):
+            return End(EndReason.OTHER_OWNER)
+        if not is_ready:  # Its members start before it asks, so that it claims in time.
+            return Begin(state, owner.ensemble, Secret.NEW, owner.generation, owner.retention_s)
+        return AskForHandOver()
     if step := _following(record, owner.run_id, last.members):
         return step
     if record.desired is DesiredState.LEAVE:
         return Wait(Reason.HOLDERS)
-    if state is OwnershipState.GUEST and not (record.state is state and _may_follow(run, owner)):
+    if may_succeed and not is_ready:
         return Begin(state, owner.ensemble, Secret.KEPT, owner.generation, owner.retention_s)
     return AskForHandOver() if asks else Wait(Reason.SETTLED, offers=state is OwnershipState.GUEST)

@@ -195,11 +195,13 @@ class EnsembleConnection:
             self._find_or_start_gateway()
 
     def _find_or_start_gateway(self) -> Any:
-        if found := find_actor(self.plan.actor_name(Role.GATEWAY, self.node_id)):
+        tracker = self.client.tracker
+        plan = Plan.of(tracker.messenger.boot if tracker.gateway.member is None else tracker.gateway.boot)
+        if found := find_actor(plan.actor_name(Role.GATEWAY, self.node_id)):
             return found
         from concoord_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
 
-        return start_gateway(self.plan, self.node_id)
+        return start_gateway(plan, self.node_id)
 
 
 class _OwnDiscovery(RayDiscovery):
@@ -304,7 +306,8 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
                 plan, directory = record.run.plan, record.run.directory
         if plan is None:
             return None
-        if known is not None and is_usable and plan.clients_id == known.plan.clients_id:
+        if known is not None and is_usable and plan.shares_clients(known.plan):
+            known.plan = plan
             known.adopt(ensemble)  # The caller's ids are out of date.
             return known
         if known is not None and is_usable:
@@ -464,7 +467,7 @@ def _forget_in_child() -> None:
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
     for name, connection in _connections.items():
-        _inherited[name] = (connection.plan, connection.directory, connection.node_id)
+        _inherited[name] = (Plan.of(connection.client.tracker.messenger.boot), connection.directory, connection.node_id)
         _parents.append(connection)
         for descriptor in connection.client.descriptors():
             with contextlib.suppress(OSError):

@@ -367,7 +367,7 @@ class _Tickets:
             raise QuorumLost("it is starting")
         connection, info = self._offered
         return Ticket(
-            connection.plan.boot(Role.CLIENT, 0),
+            connection.client.tracker.messenger.boot,
             connection.client.directory,
             self.object_name,
             info,

@@ -28,6 +28,7 @@ SUBCOMMANDS = {
     "inspect": "cli.operate",
     "resume": "cli.operate",
     "resize": "cli.operate",
+    "restart": "cli.operate",
     "drain": "cli.operate",
     "delete": "cli.operate",
     "kill-session": "cli.operate",

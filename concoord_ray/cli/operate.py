@@ -25,7 +25,7 @@ from rich.filesize import decimal
 from rich.live import Live
 from rich.text import Text
 
-from concoord_ray.api import ensemble, health, resizing
+from concoord_ray.api import ensemble, health, resizing, restarting
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.caller.ray_connection import connect
 from concoord_ray.cluster import gcs
@@ -39,6 +39,7 @@ from concoord_ray.logs import printable
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.executor_results import Sizes
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.protocol.reports import (
     MOST_BYTES,
     Deadlock,
@@ -84,6 +85,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _add_resume,
         _add_delete,
         _add_resize,
+        _add_restart,
         _add_drain,
         _add_kill_session,
         _add_shutdown,
@@ -688,6 +690,31 @@ def _resize(options: argparse.Namespace) -> int:
     plan = existing_plan(options.name)
     status = resizing.resize(plan, options.replicas, options.acceptors, options.timeout)
     print(f"Ensemble {options.name!r} has acceptors {len(status.acceptors)}, replicas {len(status.replicas)}.")
+    return 0
+
+
+def _add_restart(add: AddCommand) -> None:
+    parser = add(
+        "restart",
+        _restart,
+        help="replace all members, to change the release, a setting or the secret",
+        description="Replace all members by new ones, which have this command's release of concoord_ray. Calls wait "
+        "meanwhile, and holders keep what they hold. Settings that are not given stay. Safe to repeat.",
+    )
+    parser.add_argument("--new-secret", action="store_true", help="give the ensemble a new secret")
+    _add_number(parser, "--timeout", 600.0, (1, 86400), "give up after this long")
+    settings = parser.add_argument_group("settings", "as for concoord.init(); a dictionary is given as JSON")
+    for name in Config.__struct_fields__:
+        settings.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE")
+
+
+def _restart(options: argparse.Namespace) -> int:
+    """Restart the ensemble."""
+    texts = {name: text for name in Config.__struct_fields__ if (text := getattr(options, name)) is not None}
+    given = {name: parse(name, text, f"--{name.replace('_', '-')}") for name, text in texts.items()}
+    connect(options.address)
+    restarting.restart(options.name, new_secret=options.new_secret, timeout_s=options.timeout, **given)
+    print(f"Ensemble {options.name!r} has new members, of release {RELEASE}.")
     return 0
 
 

@@ -243,7 +243,8 @@ class GatewayRole(LeaderClient):
     def _is_beside_members(self) -> bool:
         """Return whether the gateway runs on the node that it serves, and members keep that node from scaling down."""
         nodes = (each.node_id for each in self.messenger.directory.members if each.member.role is not Role.GATEWAY)
-        return self._node_id in nodes and self.messenger.me.index == gateway_index(self._node_id)
+        is_wanted = self.messenger.me.index == gateway_index(self._node_id) and not self.messenger.has_new_secret
+        return is_wanted and self._node_id in nodes
 
     def _client_died(self, session: int) -> None:
         nonce = secrets.randbits(62) + 1
@@ -262,6 +263,8 @@ class GatewayClient:
         self._index = index
         #: The gateway, while this process is connected to it. The gateway does not retire meanwhile.
         self.member: Member | None = None
+        #: The client's parameters when it connected to ``member``. The name of that gateway's actor follows from them.
+        self.boot = node.boot
         #: The calls whose refs have not resolved, by key.
         self.calls: dict[str, PendingCall] = {}
         #: The keys of those ``calls`` whose results go to the gateway by a Ray call, and not over the connection.
@@ -283,7 +286,12 @@ class GatewayClient:
             self.dial()
 
     def dial(self) -> None:
-        """Connect to the gateway that the directory lists, unless this process is idle."""
+        """Connect to the gateway that the directory lists, unless this process is idle.
+
+        A gateway of an earlier secret is no longer listed, but has this process's refs. So the connection to it stays.
+        """
+        if self.member is not None and self.boot.secret != self._node.boot.secret:
+            return
         gateways = [each for each in self._node.directory.members if each.member.role is Role.GATEWAY]
         if self._index is None:
             self._index = next((each.member.index for each in gateways if is_here(each.address.host)), None)
@@ -295,7 +303,7 @@ class GatewayClient:
 
         The gateway may be new. So it is sent this process's pid, and the keys and results of all unresolved refs.
         """
-        self.member = gateway
+        self.boot, self.member = self._node.boot, gateway
         self._to_announce = list(self.calls)
         self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
         self.watch(self._session)

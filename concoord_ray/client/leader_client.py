@@ -152,6 +152,7 @@ class LeaderClient(MessageHandler):
 
     @override
     def directory_changed(self, directory: Directory) -> None:
+        self.requests.max_payload_bytes = self.messenger.boot.config.max_payload_bytes  # A restart may raise it.
         self.messenger.aim(Role.REPLICA, self.messenger.directory.members_of(Role.REPLICA).values())
 
     @override

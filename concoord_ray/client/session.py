@@ -205,8 +205,8 @@ class Leadership:
         leaders = {leader for leader, _ in following if leader is not None}
         if self._progress_at_s is not None:
             return Absence(
-                "it is being handed over to another cluster, which does not serve it yet",
-                "concoord.status() in the two clusters says what holds that up. Retry later.",
+                "it is being handed over to another cluster, or restarted, and the new members do not serve yet",
+                "concoord.status() says what holds that up; an interrupted restart() has to be repeated. Retry later.",
             )
         if self._silent:
             silent = ", ".join(map(str, tuple(self._silent)))
@@ -320,7 +320,7 @@ class RequestSender:
         #: The slow method that each replica has last reported, by its index.
         self._in_the_way: dict[int | None, str] = {}
         self._config = config
-        self._max_payload_bytes = config.max_payload_bytes
+        self.max_payload_bytes = config.max_payload_bytes
         self.leadership = Leadership(config, now_s, unreachable)
         self._pending: dict[Key, _Pending] = {}
         self._orders = 0
@@ -361,11 +361,11 @@ class RequestSender:
         ``may_have_run``.
         """
         size_bytes = len(message.entry.command)
-        if size_bytes > self._max_payload_bytes:
+        if size_bytes > self.max_payload_bytes:
             text = (
-                f"The arguments have {size_bytes} bytes, at most {self._max_payload_bytes} fit; nothing was "
-                f"sent. Pass large data by reference, as a path or a key, or start the ensemble with a larger "
-                f"max_frame_bytes."
+                f"The arguments have {size_bytes} bytes, at most {self.max_payload_bytes} fit; nothing was "
+                f"sent. Pass large data by reference, as a path or a key, or raise max_frame_bytes with "
+                f"concoord.restart()."
             )
             self.drop(message.entry)
             self.endings.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))

@@ -237,6 +237,7 @@ class RayDiscovery(Discovery):
 
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan.of(boot)
+        self._place = boot.role, boot.index
         self._is_member = boot.role not in (Role.CLIENT, Role.GATEWAY)
         #: The id of the run whose registries ``registries`` returned last.
         self._run_id: str | None = None
@@ -262,11 +263,11 @@ class RayDiscovery(Discovery):
         run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
         if run is None:
             return {}
-        self._plan = run.plan
+        before, self._plan = self._plan, run.plan
         owner = None if self._is_member or run.ownership is None else run.ownership.remote_owner
         last, self._run_id = self._run_id, (owner or run.plan).run_id
-        if last not in (None, self._run_id):
-            raise MembersChanged
+        if last not in (None, self._run_id) or before.run_id != run.plan.run_id:
+            raise MembersChanged(run.plan.boot(*self._place))
         if owner is not None:
             return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in owner.registries}
         layout = run.layout or Layout.first(self._plan.config)

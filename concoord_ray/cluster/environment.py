@@ -25,7 +25,7 @@ import msgspec
 import ray
 
 from concoord_ray.cluster import actors
-from concoord_ray.cluster.gcs import NAMESPACE, Plan, check_own_release, find_current
+from concoord_ray.cluster.gcs import NAMESPACE, Plan, check_own_release, find_current, find_run
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
@@ -59,7 +59,7 @@ def is_inheritable(plan: Plan) -> bool:
 
 
 def _is_own_release(plan: Plan) -> bool:
-    return (run := find_current(plan)) is None or run.release == RELEASE
+    return (run := find_run(plan) or find_current(plan)) is None or run.release == RELEASE
 
 
 @functools.lru_cache(maxsize=1)
@@ -141,7 +141,7 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
             command, input=orders, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
         )
     except subprocess.TimeoutExpired as error:
-        raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give init() a larger timeout_s.") from error
+        raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give a larger timeout_s.") from error
     if ended.returncode:
         raise ConfigurationError(f"{text}: {ended.stderr.decode(errors='replace').strip()[-2000:]}")
 

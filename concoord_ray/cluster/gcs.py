@@ -17,8 +17,11 @@ So if one process gives up a start while another finishes it, exactly one of the
 the name over in one step, so no other ensemble can take it in between. And the record of a stopped ensemble is not
 deleted: its last value says "nothing".
 
-With an archive, the name also passes from one run directly to the next while the cluster changes its ownership state
-(``succeed``). These runs have the same ``first_run_id``.
+The name also passes from one run directly to the next (``succeed``): in a restart, and while a cluster with an archive
+changes its ownership state. These runs have the same ``first_run_id``.
+
+During a restart two runs have members, so a second record has the one **beside** the current run. That is first the
+next run, whose members wait, and then the former run, whose members have the state (``api.restarting``).
 
 A caller or gateway of another release may change the record too, and drops the fields that it does not know. So a run's
 release and settings are also under a key of their own, which only the run's release writes (``_Origin``).
@@ -41,9 +44,9 @@ from msgspec.structs import force_setattr, replace
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
-from concoord_ray.net.handshake import FIRST_PROTOCOL, PROTOCOL_VERSION
+from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Role, View, ordinal_of
-from concoord_ray.protocol.releases import RELEASE, UNNAMED
+from concoord_ray.protocol.releases import FIRST_PROTOCOL, RELEASE, UNNAMED
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport
@@ -57,6 +60,8 @@ _TOKEN_BYTES = 8
 _SECRET_BYTES = 32
 #: Events are kept by kind, so that a thousand expired sessions do not hide an election.
 _EVENTS_PER_KIND = 8
+#: The prefixes of the keys of a name's two records.
+_CURRENT, _BESIDE = "plan", "beside"
 
 
 def new_secret() -> bytes:
@@ -118,8 +123,12 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def clients_id(self) -> str:
-        """An id that runs share if their clients and gateways go on from one to the next, with their sessions."""
+        """An id that runs share if their clients go on from one to the next with the same secret and gateways."""
         return hashlib.blake2b(self.first_run_id.encode(), key=self.secret, digest_size=_TOKEN_BYTES).hexdigest()
+
+    def shares_clients(self, other: Plan) -> bool:
+        """Return whether clients go on from this run to the other, with their sessions."""
+        return (self.first_run_id, self.ensemble) == (other.first_run_id, other.ensemble)
 
     def actor_name(self, role: Role, index: int | str) -> str:
         """Return the name of a member's or a gateway's actor in Ray."""
@@ -142,8 +151,9 @@ class Plan(msgspec.Struct, frozen=True):
 
     def has_actor(self, actor_name: str) -> bool:
         """Return whether an actor name belongs to this run, which may share its gateways and controller."""
-        own = f"{self.name}:{self.ensemble}:{self.run_id}:", self.actor_name(Role.GATEWAY, "")
-        return actor_name.startswith(own) or actor_name == self.controller_name
+        prefix = f"{self.name}:{self.ensemble}:"
+        is_gateway = actor_name.startswith(prefix) and f":{Role.GATEWAY}:" in actor_name  # Also of an earlier secret.
+        return is_gateway or actor_name.startswith(f"{prefix}{self.run_id}:") or actor_name == self.controller_name
 
     def has_group(self, group_name: str) -> bool:
         """Return whether the name of a placement group belongs to this run."""
@@ -206,6 +216,8 @@ class Run(msgspec.Struct, frozen=True):
     release: str = RELEASE
     #: The release of the process that has stored this value.
     writer: str = RELEASE
+    #: If the run has followed one of an earlier release: a text that says where that one's last snapshot is.
+    way_back: str = ""
 
     @property
     def directory(self) -> Directory:
@@ -260,6 +272,7 @@ class NameRecord(NamedTuple):
     #: The number of the value that was read; the next change puts the next number.
     number: int
     run: Run | None = None
+    prefix: str = _CURRENT
 
     @property
     def plan(self) -> Plan | None:
@@ -294,13 +307,13 @@ class _Origin(msgspec.Struct):
 _NO_RUN = msgspec.msgpack.encode(None)
 
 
-def find_record(name: str) -> NameRecord:
+def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     """Read the record of an ensemble name.
 
     Raises OtherVersion if a release with another protocol runs the ensemble. This one would misread its record, and
     could stop it without saving its last calls.
     """
-    number, value = _last_value(name)
+    number, value = _last_value(name, prefix)
     found = msgspec.msgpack.decode(value, type=_AnyRun | None)
     if found is not None and found.protocol != PROTOCOL_VERSION:
         release = "release 0.1.0" if found.protocol == FIRST_PROTOCOL else "another release"
@@ -310,9 +323,9 @@ def find_record(name: str) -> NameRecord:
             f"with that release, and only then install this one on every node."
         )
     if found is None:
-        return NameRecord(name, number)
+        return NameRecord(name, number, None, prefix)
     run = msgspec.msgpack.decode(value, type=Run)
-    return NameRecord(name, number, run if found.writer == RELEASE else _with_origin(run))
+    return NameRecord(name, number, run if found.writer == RELEASE else _with_origin(run), prefix)
 
 
 def _with_origin(run: Run) -> Run:
@@ -331,9 +344,9 @@ def check_own_release(name: str, what: str) -> None:
         )
 
 
-def _last_value(name: str) -> tuple[int, bytes]:
-    while number := max(_numbers(name), default=0):
-        if (value := records().get(_key(name, number))) is not None:  # Otherwise a later value has replaced it.
+def _last_value(name: str, prefix: str = _CURRENT) -> tuple[int, bytes]:
+    while number := max(_numbers(name, prefix), default=0):
+        if (value := records().get(_key(name, number, prefix))) is not None:  # Otherwise a later value has replaced it.
             return number, value
     return 0, _NO_RUN
 
@@ -354,16 +367,16 @@ def _change(record: NameRecord, run: Run | None) -> bool:
 def _store(record: NameRecord, run: Run | None) -> bool:
     number = record.number + 1
     encoded = msgspec.msgpack.encode(run)
-    key = _key(record.name, number)
+    key = _key(record.name, number, record.prefix)
     existed = records().put(key, encoded, overwrite=False)
     # Ray repeats a put whose answer was lost, and then finds its own value.
     if existed and records().get(key) != encoded:
         return False
-    numbers = _numbers(record.name)
+    numbers = _numbers(record.name, record.prefix)
     last = max(numbers, default=0)
     for passed in numbers:
         if passed < last:
-            records().delete(_key(record.name, passed))
+            records().delete(_key(record.name, passed, record.prefix))
     return last == number  # Otherwise a later value exists: ours was replaced, or came too late.
 
 
@@ -374,8 +387,29 @@ def find_plan(name: str) -> Plan | None:
 
 def find_run(plan: Plan) -> Run | None:
     """Return the GCS's record of the run that ``plan`` identifies, or None if that run no longer has its name."""
-    run = find_record(plan.name).run
-    return run if run is not None and run.plan.run_id == plan.run_id else None
+    return None if (record := _record_of(plan)) is None else record.run
+
+
+def _record_of(plan: Plan) -> NameRecord | None:
+    """Return the record of a run that has its name, or waits for it. A former run has none, so it cannot go on."""
+    for prefix in (_CURRENT, _BESIDE):
+        run = (record := find_record(plan.name, prefix)).run
+        if run is not None and run.plan.run_id == plan.run_id and (prefix == _CURRENT or run.view is None):
+            return record
+    return None
+
+
+def find_beside(name: str) -> Run | None:
+    """Return the run beside the current one: the next run of a restart, which has no view, or the former run."""
+    return find_record(name, _BESIDE).run
+
+
+def replace_beside(name: str, old: Run | None, new: Run | None) -> bool:
+    """Put ``new`` beside the current run in place of ``old``. Return False if the run there is another one."""
+    while ((record := find_record(name, _BESIDE)).plan and record.plan.run_id) == (old and old.plan.run_id):
+        if _store(record, new):
+            return True
+    return False
 
 
 def find_current(plan: Plan) -> Run | None:
@@ -387,7 +421,7 @@ def find_current(plan: Plan) -> Run | None:
 def find_for_clients(plan: Plan) -> Run | None:
     """Return the run that the clients and gateways of ``plan`` belong to now, or None if they belong to none."""
     run = find_current(plan)
-    return run if run is not None and run.plan.secret == plan.secret else None
+    return run if run is not None and run.plan.shares_clients(plan) else None
 
 
 def propose(run: Run, record: NameRecord) -> bool:
@@ -402,13 +436,11 @@ def propose(run: Run, record: NameRecord) -> bool:
 
 def _update(plan: Plan, change: Callable[[Run], Run | None]) -> Run | None:
     """Apply ``change`` to the plan's run and return the result. Return None if that is not the current run."""
-    while True:
-        record = find_record(plan.name)
-        if record.run is None or record.run.plan.run_id != plan.run_id:
-            return None
+    while (record := _record_of(plan)) is not None and record.run is not None:
         run = change(record.run)
         if run == record.run or _change(record, run):
             return run
+    return None
 
 
 def mark_running(plan: Plan) -> bool:
@@ -633,6 +665,11 @@ def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
         _update(run.plan, added)
 
 
+def set_way_back(plan: Plan, text: str) -> None:
+    """Record ``Run.way_back``."""
+    _update(plan, lambda run: replace(run, way_back=text))
+
+
 def find_events(name: str) -> tuple[LoggedEvent, ...]:
     """Return the latest events of the name's current run, newest first."""
     run = find_record(name).run
@@ -675,7 +712,7 @@ def find_gateway(plan: Plan, index: int) -> Directory:
 
 def plan_names() -> list[str]:
     """Return the names of all ensembles of the cluster, whichever release runs them."""
-    names = {key.split(":")[1] for key in records().keys("plan:")}
+    names = {key.split(":")[1] for key in records().keys(f"{_CURRENT}:")}
     return sorted(name for name in names if _last_value(name)[1] != _NO_RUN)
 
 
@@ -688,8 +725,8 @@ def find_plans() -> list[Plan]:
     return [plan for plan in found if plan is not None]
 
 
-def _numbers(name: str) -> list[int]:
-    return [int(key.split(":")[2]) for key in records().keys(f"plan:{name}:")]
+def _numbers(name: str, prefix: str) -> list[int]:
+    return [int(key.split(":")[2]) for key in records().keys(f"{prefix}:{name}:")]
 
 
 def _gateway_key(plan: Plan, index: int | str) -> str:
@@ -700,5 +737,5 @@ def _origin_key(plan: Plan) -> str:
     return f"origin:{plan.name}:{plan.run_id}"
 
 
-def _key(name: str, number: int) -> str:
-    return f"plan:{name}:{number}"
+def _key(name: str, number: int, prefix: str) -> str:
+    return f"{prefix}:{name}:{number}"

@@ -219,7 +219,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
 def remove_succeeded(old: Plan, new: Plan) -> None:
     """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
     actors.kill(old.reconciler_name)
-    gateways = [] if old.clients_id == new.clients_id else _announce_shutdown(old, new)
+    gateways = [] if old.shares_clients(new) else _announce_shutdown(old, new)
     actors.delete_temp_data(old)
     actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     sweep(old.name)
@@ -230,16 +230,21 @@ def sweep(name: str) -> None:
 
     A slow process may have created an actor or a placement group after its run was stopped.
 
-    A run gets actors only after it has become the current run, and an ended run never becomes current again. Actors and
-    placement groups are listed before the record is read. So anything listed that does not belong to the current run
-    belongs to an ended run.
+    A run gets actors only after it has become the current run or the one beside it, and an ended run never becomes
+    either again. Actors and placement groups are listed before the records are read. So anything listed that does not
+    belong to these two belongs to an ended run.
     """
     found, groups = actors.all_names(name), actors.group_names(name)
-    current = gcs.find_plan(name)
+    beside, current = gcs.find_beside(name), gcs.find_plan(name)
+    kept = [] if current is None else [current]
+    if beside is not None and current is not None and beside.plan.shares_clients(current):
+        kept.append(beside.plan)
+    elif beside is not None:  # The ensemble was stopped during a restart.
+        gcs.replace_beside(name, beside, None)
     for actor_name in found:
-        if current is None or not current.has_actor(actor_name):
+        if not any(plan.has_actor(actor_name) for plan in kept):
             actors.kill(actor_name)
-    for group in actors.existing(g for g in groups if current is None or not current.has_group(g)):
+    for group in actors.existing(g for g in groups if not any(plan.has_group(g) for plan in kept)):
         ray.util.remove_placement_group(group)
 
 

@@ -542,7 +542,7 @@ def notes_of(seen: Observed) -> Iterator[str]:
         disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
         yield (
             f"members stay on the head node, so that the autoscaler can remove idle workers.{disk} To spread them, "
-            f"start the ensemble anew with placement='STRICT_SPREAD', label_selector or failure_domain, or make "
+            f"call concoord.restart() with placement='STRICT_SPREAD', label_selector or failure_domain, or make "
             f"Ray's GCS fault-tolerant."
         )
     if kept := seen.nodes_kept_alive:

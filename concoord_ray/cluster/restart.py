@@ -33,6 +33,7 @@ import contextlib
 import functools
 import logging
 import re
+import shutil
 import sys
 import time
 from collections import Counter
@@ -559,6 +560,12 @@ def decided(journals: Iterable[set[Record]], slot: int) -> tuple[bytes, ...]:
         values.append(value)
         epoch += is_stop_sign(value)  # Later slots of the old epoch are void (Rule P6).
     return tuple(values)
+
+
+def delete_stored(plan: Plan, nodes: Collection[str]) -> None:
+    """Delete the directory of a run with ``storage=`` from those of these nodes that answer."""
+    directory = plan.boot(Role.REPLICA, 0).data_directory().parent
+    _answers({_on(node, shutil.rmtree).remote(directory, True): node for node in alive_nodes().keys() & nodes})
 
 
 def count_nodes(nodes: list[str]) -> int:

@@ -174,8 +174,8 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     if differences:
         raise ConfigurationError(
             f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
-            f"it as it is. resize() changes its size; backup() and recover(source=...) keep its state under other "
-            f"settings; concoord.shutdown({name!r}) stops it, and without storage= or archive= deletes its objects."
+            f"it as it is. While it runs, concoord.restart({name!r}, ...) changes its settings, and resize() its "
+            f"size; concoord.shutdown({name!r}) stops it, and without storage= or archive= deletes its objects."
         )
 
 

@@ -18,12 +18,15 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import MemberReport
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
+#: The name of the file with an earlier release's last snapshot.
+WAY_BACK = f"before-{RELEASE}.backup"
 _PROGRESS_INTERVAL_S = 0.5
 _PROBE_TIMEOUT_S, _PROBES_AT_ONCE = 3.0, 32
 
@@ -61,9 +64,16 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
         logger.warning(text, plan.config.storage, plan.name, ", ".join(others))
 
 
+def record_way_back(plan: Plan, place: str) -> None:
+    """Tell operators where the earlier release's last snapshot is kept."""
+    text = f"The last snapshot before {RELEASE} is kept in {place}. To go back, give it to the old release's recover()."
+    gcs.set_way_back(plan, text)
+    logger.warning("%s", text)
+
+
 @contextlib.contextmanager
 def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
-    """Have the run's replicas tell clients to keep waiting, while the block loads the state for a claim."""
+    """Have the run's replicas tell clients to keep waiting, while the block gives them their state."""
     is_done = threading.Event()
 
     def keep_telling() -> None:

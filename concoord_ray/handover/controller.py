@@ -55,11 +55,11 @@ from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.handover import claiming
 from concoord_ray.handover.observer import Observation, Observer
 from concoord_ray.logs import ProcessLog
-from concoord_ray.net.handshake import FIRST_PROTOCOL
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
+from concoord_ray.protocol.releases import RELEASE, is_older
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import Boot
@@ -159,13 +159,8 @@ def _await_begin(
             level = logging.INFO if step.reason is Reason.SUCCESSOR else logging.WARNING
             logger.log(level, "%r waits. %s", observer.name, seen.explain(step.reason, record.desired))
             told = step
-        elif isinstance(step, AskForHandOver) and not is_late and time.monotonic() >= observer.ask_at_s:
-            _ask_for_hand_over(observer, seen, Successor(record.cluster))
-        elif isinstance(step, End) or is_late:
-            if seen.has_asked:
-                _withdraw_request(observer)
-            if is_wanted():  # Otherwise the owner may be a run that this cluster has just started.
-                raise ConfigurationError(_refusal(observer, seen))
+        elif isinstance(step, End) and is_wanted():  # Otherwise the owner may be a run of this very cluster.
+            raise ConfigurationError(_refusal(observer, seen))
         time.sleep(_ROUND_S)
     return None
 
@@ -176,7 +171,7 @@ def _refusal(observer: Observer, seen: Observation) -> str:
     text = f"{observer.chain} belongs to an ensemble that runs in another cluster, on {_hosts(seen.last)}"
     if seen.can_call_owner:
         return f"{text}. Call concoord.shutdown({observer.name!r}) there first, or give another archive=."
-    if seen.last.owner.protocol == FIRST_PROTOCOL:
+    if not seen.last.owner.can_hand_over:
         return (
             f"{text}, with release 0.1.0 of concoord_ray, which this cluster can neither call nor ask to hand over. "
             f"Run 'concoord drain' for each of those nodes, and then call concoord.init({observer.name!r}) here again."
@@ -355,8 +350,7 @@ class Controller:
             return self._wait(run, step, seen)
         if isinstance(step, AskForHandOver):
             if time.monotonic() >= self._observer.ask_at_s:
-                successor = self._offer(run, seen) if seen.can_call_owner else Successor(record.cluster)
-                _ask_for_hand_over(self._observer, seen, successor)
+                _ask_for_hand_over(self._observer, seen, self._offer(run, seen))
             return _HURRIED_S
         if owner := ownership.owner_to_join(record, step, seen):
             self._announce(owner)
@@ -478,6 +472,8 @@ class Controller:
         is_restored = previous is not None and run.ownership.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
             saved = chain.state(previous)
+            if previous.snapshot is not None and is_older(previous.owner.release, RELEASE):
+                claiming.record_way_back(plan, chain.keep(previous.snapshot, claiming.WAY_BACK))
         claim = (lambda *_: None) if step.is_written else functools.partial(claiming.claim, plan, previous)
         try:
             self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
@@ -520,10 +516,12 @@ class ControllerActor:
 
 def wake_controller(plan: Plan) -> None:
     """Have the controller take its next step now. If there is none, start it in the members' environment."""
-    (actors.find_actor(plan.controller_name) or environment.with_members_environment(plan, _create)).wake.remote()
+    found = actors.find_actor(plan.controller_name)
+    (found or environment.with_members_environment(plan, create_controller)).wake.remote()
 
 
-def _create(plan: Plan) -> Any:
+def create_controller(plan: Plan) -> Any:
+    """Return the controller's actor; start it, in this process's environment, if there is none."""
     options = {**actors.options_of(plan.controller_name), "memory": None, "resources": actors.on_head()}
     boot = msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0))
     return actors.actor_class(ControllerActor).options(**options, max_task_retries=-1).remote(boot)

@@ -24,6 +24,7 @@ from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
+from concoord_ray.protocol.releases import RELEASE, is_older
 from concoord_ray.protocol.reports import Uses, decode_uses
 from concoord_ray.ray_private.cluster import draining_nodes
 from concoord_ray.roles.member_directory import ArchiveReport
@@ -260,6 +261,9 @@ class Observation(Facts):
             return f"No cluster runs the ensemble of {chain}, and this one may not, because {why}."
         if reason is Reason.SUCCESSOR:
             return f"{chain} is being handed over to another cluster."
+        if reason is Reason.SETTLED and self._run and self._run.is_guest and self.last is not None:
+            later = f"The owner of {chain} has release {self.last.owner.release}, so {RELEASE} can only call it."
+            return later if is_older(RELEASE, self.last.owner.release) else ""
         return self._about_silence() if reason is Reason.SILENCE else ""
 
     def _about_silence(self) -> str:

@@ -48,8 +48,6 @@ from concoord_ray.paxos.messages import Member, Role
 PROTOCOL_VERSION = 3
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
 MEMBER_PROTOCOL = 4
-#: The version of release 0.1.0.
-FIRST_PROTOCOL = 1
 #: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
 #: protocol version.
 _PROOF_DOMAIN = "concoord_ray release"

@@ -285,6 +285,12 @@ class Peers(Handler):
         self._listener = Listener(self.identity, self._secret, self._max_frame_bytes, self, tls=tls)
         return self._listener.accept_on(bind_first(host, ports))
 
+    def renew(self, secret: bytes, max_frame_bytes: int) -> None:
+        """Use another secret and limit for the members that are dialed or accepted from now on."""
+        self._secret, self._max_frame_bytes = secret, max_frame_bytes
+        if self._listener is not None:
+            self._listener.secret, self._listener.max_frame_bytes = secret, max_frame_bytes
+
     def aim(self, role: Role, targets: Iterable[Target]) -> None:
         """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
 
@@ -468,8 +474,8 @@ class Listener:
         """``tls`` is the server context of ``handshake.from_environment()``."""
         self.address: Address | None = None
         self._identity = identity
-        self._secret = checked_secret(secret)
-        self._max_frame_bytes = max_frame_bytes
+        self.secret = checked_secret(secret)
+        self.max_frame_bytes = max_frame_bytes
         self._handler = handler
         self._tls = tls
         self._socket: socket.socket | None = None
@@ -568,8 +574,8 @@ class Listener:
                 self._log.note(outcome.refusal or RefusalReason.LEFT, name, outcome.error)
             self._note_idle()
 
-        make_handshake = partial(ListenerHandshake, self._identity, self._secret)
-        stranger = HandshakeTransport(make_handshake, self._max_frame_bytes, self._handler, settled, self._gone)
+        make_handshake = partial(ListenerHandshake, self._identity, self.secret)
+        stranger = HandshakeTransport(make_handshake, self.max_frame_bytes, self._handler, settled, self._gone)
         self._handshakes[stranger] = asyncio.get_running_loop().time()
         self._idle.clear()
         task = asyncio.get_running_loop().create_task(self._connect(accepted, stranger))

@@ -423,8 +423,8 @@ def imported(module: str, name: str = "") -> Any:
         what = f"{module}.{name}" if name else module
         why = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
         missing = MissingCode(
-            f"{what} cannot be imported on the replicas: {why}. Install it on their nodes, or start the ensemble with "
-            f"a runtime_env that has it",
+            f"{what} cannot be imported on the replicas: {why}. Install it on their nodes, or name it in "
+            f"concoord.restart(runtime_env=...)",
             name=module,
         )
         missing.what, missing.why = what, why

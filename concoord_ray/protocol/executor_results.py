@@ -133,7 +133,7 @@ def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTo
     """Return the error for a call, or the result of a read, that is too large to be sent."""
     return FrameTooLarge(
         f"Call {seq}: {what} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large data "
-        f"by reference, as a path or a key, or start the ensemble with a larger max_frame_bytes."
+        f"by reference, as a path or a key, or raise max_frame_bytes with concoord.restart()."
     )
 
 

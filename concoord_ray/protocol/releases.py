@@ -29,6 +29,8 @@ RELEASE = "0.4.0.dev0"
 OLDEST_CALLER = "0.3.0"
 #: The release of a peer or a record that names none. All later ones name theirs.
 UNNAMED = "0.3.0"
+#: The version of the protocol that release 0.1.0 speaks.
+FIRST_PROTOCOL = 1
 
 
 class Addition(NamedTuple):

@@ -21,12 +21,13 @@ import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.archive.chain import Chain, fenced_name, time_text
-from concoord_ray.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, numeric_settings
+from concoord_ray.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, Successor, numeric_settings
 from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.disk.files import directory_of, write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.replication.service import Service
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
@@ -47,13 +48,23 @@ def run_info(boot: Boot) -> RunInfo:
     identity = boot.run_id, boot.ensemble, boot.generation, boot.data_name or boot.ensemble
     secret_id = blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest()
     config = boot.config
-    return RunInfo(*identity, PROTOCOL_VERSION, PYTHON_MINOR, numeric_settings(config), secret_id, config.archive)
+    versions = PROTOCOL_VERSION, PYTHON_MINOR
+    return RunInfo(*identity, *versions, numeric_settings(config), secret_id, config.archive, RELEASE)
 
 
 def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:
     """Return the addresses of the replicas and registries among these members."""
     found = {each.member: each.address for each in reports if each.member.role in (Role.REPLICA, Role.REGISTRY)}
     return tuple(Contact(member, *address) for member, address in found.items())
+
+
+def send_to_successor(messenger: Messenger, successor: Successor | None, members: Iterable[Member]) -> None:
+    """Send the clients and gateways among ``members`` to a successor's registries, if it names any."""
+    listed = () if successor is None else successor.members
+    found = tuple((each, Address(host, port)) for each, host, port in listed if each.role is Role.REGISTRY)
+    for member in list(members) if found else ():
+        if member.role in (Role.CLIENT, Role.GATEWAY):
+            messenger.send(member, Moved(found))
 
 
 def _delete_released_data(boot: Boot) -> None:
@@ -131,12 +142,7 @@ class Archiver:
 
     def redirect(self, members: Iterable[Member]) -> None:
         """Send the clients and gateways among ``members`` to the successor, if this run's release names one."""
-        successor = None if self.writer.last is None else self.writer.last.successor
-        listed = () if successor is None else successor.members
-        found = tuple((each, Address(host, port)) for each, host, port in listed if each.role is Role.REGISTRY)
-        for member in list(members) if found else ():
-            if member.role in (Role.CLIENT, Role.GATEWAY):
-                self._messenger.send(member, Moved(found))
+        send_to_successor(self._messenger, None if self.writer.last is None else self.writer.last.successor, members)
 
     def measure(self, meter: Meter) -> None:
         """Set the archive's gauges. They are 0 on followers."""

@@ -89,7 +89,11 @@ def gateway_index(node_id: str) -> int:
 
 
 class MembersChanged(Exception):
-    """The ensemble has passed from one cluster to another. A client must forget the members of the first."""
+    """The ensemble has passed from one run to another. A client must forget the members of the first."""
+
+    def __init__(self, boot: Boot | None = None) -> None:
+        #: The parameters for a client of the other run, if they are known.
+        self.boot = boot
 
 
 class Discovery(Protocol):

@@ -194,6 +194,9 @@ class Messenger(PeerHandler):
         self._left: set[Member] = set()
         #: Whether the next registries that are found are of another run than those found before.
         self._has_run_changed = False
+        #: Whether the ensemble's secret has changed while this process ran. A gateway's name depends on the secret, so
+        #: it then leaves its place in the directory to a new gateway, and only serves the clients that it has.
+        self.has_new_secret = False
         self._tick_interval_s = tick_interval_s
         self._ticker: asyncio.TimerHandle | None = None
         self._tick_at_s = -math.inf
@@ -305,7 +308,7 @@ class Messenger(PeerHandler):
 
     def tell_registries(self) -> None:
         """Report to all registries now."""
-        if self._process is None:
+        if self._process is None or self.has_new_secret:
             return
         short = replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=(), unreached=())
         report = encode(Report(replace(short, limits={}, sizes=Sizes())))
@@ -406,8 +409,9 @@ class Messenger(PeerHandler):
         """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
         try:
             found = await self._discovery.registries()
-        except MembersChanged:
+        except MembersChanged as change:
             self._has_run_changed = True
+            self._adopt(change.boot or self.boot)
             await self._look_for_registries(own)
             return
         except Exception as error:  # Ray raises various errors while its GCS is away.
@@ -429,9 +433,17 @@ class Messenger(PeerHandler):
                 targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))
         self.peers.aim(Role.REGISTRY, targets)
 
-    def _forget_members(self) -> None:
-        """Disconnect from all members, and forget them. Gateways stay: they belong to their nodes."""
-        gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
+    def _adopt(self, boot: Boot) -> None:
+        """Take over the parameters of another run. Connections that depend on those that differ are made anew."""
+        before, self.boot = self.boot, boot
+        if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
+            self.has_new_secret |= before.secret != boot.secret
+            self.peers.renew(boot.secret, boot.config.max_frame_bytes)
+            self._forget_members(keeps_gateways=before.secret == boot.secret)
+
+    def _forget_members(self, *, keeps_gateways: bool = True) -> None:
+        """Disconnect from all members, and forget them. Gateways normally stay: they belong to their nodes."""
+        gateways = tuple(r for r in self.directory.members if keeps_gateways and r.member.role is Role.GATEWAY)
         self.peers.aim(Role.REGISTRY, ())
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
         self.learn(self.me, Directory(gateways))

@@ -41,7 +41,7 @@ from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, 
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.replication.service import Service, ToClient
 from concoord_ray.replication.snapshot_transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
-from concoord_ray.roles.archiver import Archiver
+from concoord_ray.roles.archiver import Archiver, send_to_successor
 from concoord_ray.roles.log_writer import StoredLog
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.memory_monitor import MemoryUse
@@ -179,11 +179,11 @@ class ReplicaRole(MessageHandler):
         """Have clients wait, because this run is getting its state, and is to claim the archive after this manifest.
 
         Call this again and again while that makes progress. It has no effect once any run has claimed the archive,
-        because leases may run out from then on.
+        because leases may run out from then on. Without an archive, no other run can serve meanwhile.
         """
         began_s = time.monotonic()
         with contextlib.suppress(ArchiveUnavailable):  # Then the claim cannot be written either.
-            if not await asyncio.to_thread(self._bucket.exists, key_of(after_manifest + 1)):
+            if not self._config.archive or not await asyncio.to_thread(self._bucket.exists, key_of(after_manifest + 1)):
                 self._progress_at_s = max(began_s, self._progress_at_s or 0.0)
 
     @cached_property
@@ -230,10 +230,15 @@ class ReplicaRole(MessageHandler):
         return is_done
 
     def end_run(self, successor: Successor | None = None) -> None:
-        """If this replica leads, now or later, have it stop serving for good and release the archive (Rule A4)."""
+        """If this replica leads, now or later, have it stop serving for good and release the archive (Rule A4).
+
+        Without an archive this only sends the clients to ``successor``, so call ``stop_serving`` first.
+        """
         if self._archiver is not None:
             self._archiver.writer.is_asked_to_end, self._archiver.writer.hands_over_to = True, successor
             self.messenger.fail_stop.step(self._wake)
+        elif self._is_ending:
+            send_to_successor(self.messenger, successor, self.messenger.peers.members())
 
     def archive_snapshot(self, slot: int) -> None:
         """Ask for a snapshot that covers every slot below ``slot`` to be uploaded, if this replica leads."""

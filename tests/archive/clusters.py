@@ -165,7 +165,8 @@ def begin(world: World, index: int, step: Begin, last: Manifest | None) -> World
     ensemble = old.ensemble if old and step.source is Source.DISKS else step.ensemble or name
     data_name = old.data_name if old and step.source is Source.DISKS else name
     keeps_s = max(record.run.retention_s if record.run else own.retention_s, step.least_retention_s)
-    run = Run(name, ensemble, step.above_generation + 1, data_name, 0, "", (), secret[step.secret] or "", "", keeps_s)
+    identity = name, ensemble, step.above_generation + 1, data_name
+    run = Run(*identity, 0, "", (), secret[step.secret] or "", keeps_s=keeps_s)
     if record.run and own.was_guest and not world.has_failed:
         check((run.ensemble, run.secret_id) == (record.run.ensemble, record.run.secret_id), "S7: sessions end")
     if step.state is OwnershipState.CLAIMING and last and step.source is not Source.RECOVERY:

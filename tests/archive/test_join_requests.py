@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.join_requests import JoinHandler, JoinRequest
+from concoord_ray.archive.join_requests import JoinHandler, JoinRequest, ask_for_hand_over, find_offers, offer
+from concoord_ray.archive.manifest import Successor
 
 SECRET = b"the secret of the first run....."
 
@@ -32,6 +35,18 @@ def test_a_guest_whose_request_was_replaced_asks_again(tmp_path: Path) -> None:
     first.ask()
     owner.answer()
     assert first.secret() == SECRET
+
+
+def test_an_owner_ignores_the_offers_and_requests_of_the_last_release(tmp_path: Path) -> None:
+    bucket, old, new = Bucket(tmp_path.as_uri()), Successor("old", "guest"), Successor("new", "guest")
+    owner = JoinHandler(bucket, "run", SECRET)
+    bucket.put("guests/offers/run-old", [msgspec.msgpack.encode(old)])
+    offer(bucket, "run", new)
+    assert find_offers(bucket, "run") == [new]
+    bucket.put("guests/request", [msgspec.msgpack.encode({"run_id": "run", "successor": old})])
+    assert (owner.answer(), owner.asked_by) == (False, None)
+    ask_for_hand_over(bucket, "run", new)
+    assert (owner.answer(), owner.asked_by) == (False, new)
 
 
 def test_a_later_run_does_not_answer_an_old_or_damaged_request(tmp_path: Path) -> None:

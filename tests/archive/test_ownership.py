@@ -98,7 +98,9 @@ RESERVED = replace(RELEASED, successor=GREEN)
 LEVEL = replace(LOG, owner=replace(THEIRS, generation=6))
 USUAL = dict.fromkeys(("is_silent", "owner_answers", "is_drained", "has_asked", "has_disks", "holds_here"), False)
 DRAINED = {"is_drained": True, "delays_drain": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
-INCOMPATIBLE = {"last": LOG, "owner_answers": True, "can_call_owner": False}
+OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs"))
+INCOMPATIBLE = {"last": OTHER_PROTOCOL, "owner_answers": True, "can_call_owner": False}
+LATER, CALLING = replace(LOG, owner=replace(THEIRS, release="99.0.0")), Begin(CLIENT, "id", Secret.ASKED, 5, DAY_S)
 RECOVERY = Begin(CLAIMING, "", Secret.NEW, 5, source=Source.RECOVERY)
 
 
@@ -128,8 +130,14 @@ def blue(desired: DesiredState, state: OwnershipState | None = None, **fields: A
         (blue(OWN), {"last": LOG, "is_silent": True}, Begin(CLAIMING, "", Secret.NEW, 5)),
         (blue(OWN), {"last": RELEASED, "has_disks": True}, Begin(CLAIMING, "id", Secret.NEW, 5)),
         (blue(OWN), {"last": RESERVED, "is_silent": True, "successor_is_busy": True}, Wait(Reason.SUCCESSOR)),
-        (blue(OWN), INCOMPATIBLE, AskForHandOver()),
+        # A cluster that cannot call the owner starts its members before it asks. Release 0.1.0 cannot be asked.
+        (blue(OWN), INCOMPATIBLE, Begin(GUEST, "id", Secret.NEW, 5, DAY_S)),
+        (blue(OWN, GUEST), INCOMPATIBLE, AskForHandOver()),
+        (blue(OWN), INCOMPATIBLE | {"last": LOG}, End(EndReason.OTHER_OWNER)),
         (blue(STAND_BY), INCOMPATIBLE, End(EndReason.OTHER_OWNER)),
+        # It only calls an owner of a later release, whose archive it could not read.
+        (blue(OWN), {"last": LATER, "owner_answers": True, "can_call_owner": True}, CALLING),
+        (blue(OWN, GUEST), {"last": LATER}, Wait(Reason.SETTLED)),
         # A recovery deposes no living run but its own cluster's.
         (blue(RECOVER), {"last": None}, replace(RECOVERY, above_generation=0)),
         (blue(RECOVER), {"last": RELEASED, "owner_answers": True}, RECOVERY),

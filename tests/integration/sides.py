@@ -34,14 +34,16 @@ kept: dict[str, Any] = {}
 
 
 class Side:
-    """One cluster. ``python`` may have another version of Ray."""
+    """One cluster. ``python`` may have another version of Ray, and the folder ``release`` another of this package."""
 
-    def __init__(self, python: str = sys.executable, **variables: str) -> None:
+    def __init__(self, python: str = sys.executable, release: str = "", **variables: str) -> None:
+        root = str(Path(__file__).parents[2])
+        variables |= {"PYTHONPATH": os.pathsep.join((release, root))} if release else {}
         self._pipe, theirs = multiprocessing.Pipe()
         with theirs:
             self.process = subprocess.Popen(
                 [python, "-c", f"from {__name__} import serve; serve({theirs.fileno()})"],
-                cwd=Path(__file__).parents[2],
+                cwd=release or root,
                 env=os.environ | variables,
                 pass_fds=[theirs.fileno()],
             )
@@ -160,6 +162,12 @@ def recover_from(source: str) -> None:
         count()
 
 
+def go_back(source: str) -> None:
+    concoord.recover(source=source, archive="")
+    with contextlib.suppress(concoord.SessionExpired):
+        count()
+
+
 def is_owner() -> bool:
     """Return whether this cluster's own members serve the ensemble."""
     try:
@@ -270,6 +278,14 @@ def undo_drain() -> None:
 
 def join_as_client() -> None:
     concoord.init(takeover=False)
+
+
+def take_over_soon() -> None:
+    concoord.take_over(timeout_s=8)
+
+
+def address() -> str:
+    return str(ray.get_runtime_context().gcs_address)
 
 
 def has_run() -> bool:
