@@ -157,8 +157,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         self._left, self._left_ns = min(self._permits(), float(burst)), max(self._left_ns, effects.time_ns)
         self._rate, self._burst = rate, burst
         effects.settings_changed(self.object_id)
-        for waiter in [each for each in self._queue if each.note > burst and effects.waits(each)]:
-            self._queue.remove(waiter)
+        for waiter in self._queue.take_if(lambda each: each.note > burst):
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
         self._serve()
 

@@ -297,9 +297,7 @@ class RWLock(ShippedPrimitive):
             self._tell_watchers(lambda each: each == owner, taken=taken)
 
     def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
-        waits = current().effects.waits
-        for watcher in [each for each in self._watchers if is_over(each.note or each.owner) and waits(each)]:
-            self._watchers.remove(watcher)
+        for watcher in self._watchers.take_if(lambda each: is_over(each.note or each.owner)):
             self._watchers.wake(watcher, taken)
 
     def _drop(self, owner: Owner, *, taken: bool = False) -> None:

@@ -465,8 +465,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return permits
 
     def _tell_watchers(self, is_over: Callable[[_Key], bool], *, taken: bool) -> None:
-        for watcher in [each for each in self._watchers if is_over(each.note) and current().effects.waits(each)]:
-            self._watchers.remove(watcher)
+        for watcher in self._watchers.take_if(lambda each: is_over(each.note)):
             self._watchers.wake(watcher, taken)
 
     def _check_can_be_had(self, n: int) -> None:

@@ -306,8 +306,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Delays and visibility timeouts that have begun keep their length. An item that has had ``max_attempts`` already
         becomes a dead letter when it next fails. A waiting call that the new settings do not allow raises ValueError.
         """
-        effects = current().effects
-        effects.changing()
+        current().effects.changing()
         self._set_limits(
             self._max_attempts if max_attempts is ... else max_attempts,
             self._visibility_timeout_s if visibility_timeout is ... else visibility_timeout,
@@ -315,13 +314,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._retry_delay_s if retry_delay is ... else retry_delay,
             self._max_retry_delay_s if max_retry_delay is ... else max_retry_delay,
         )
-        for putter in list(filter(effects.waits, self._putters)):
-            if 0 < self._maxsize < len(putter.note[0]):
-                self._putters.remove(putter)
-                self._putters.wake(putter, Raised(never_fit(len(putter.note[0]), self._maxsize)))
-        for receiver in list(filter(effects.waits, self._receivers)):
-            if isinstance(receiver.note, _Detached) and self._visibility_timeout_s is None:
-                self._receivers.remove(receiver)
+        for putter in self._putters.take_if(lambda each: 0 < self._maxsize < len(each.note[0])):
+            self._putters.wake(putter, Raised(never_fit(len(putter.note[0]), self._maxsize)))
+        if self._visibility_timeout_s is None:
+            for receiver in self._receivers.take_if(lambda each: isinstance(each.note, _Detached)):
                 self._receivers.wake(receiver, Raised(_cannot_detach()))
         self._serve()
 

@@ -15,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, NamedTuple
@@ -110,6 +110,12 @@ class WaitQueue:
         if waiter is not None:
             self.remove(waiter)
         return waiter
+
+    def take_if(self, is_meant: Callable[[Waiter], bool]) -> Iterator[Waiter]:
+        """Take out and yield, one by one, the waiters for which ``is_meant`` is true at the start."""
+        for waiter in [each for each in self if current().effects.waits(each) and is_meant(each)]:
+            self.remove(waiter)
+            yield waiter
 
     def remove(self, waiter: Waiter) -> None:
         """Remove a waiter, wherever it is in the queue."""
