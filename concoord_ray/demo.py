@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Any
 
 import ray
@@ -93,10 +93,7 @@ def check_holders(records: Iterable[WorkerLog], permits: int) -> tuple[bool, str
     """Check that there were never more holders at once than permits."""
     holds = list(chain.from_iterable(record.holds for record in records))
     steps = sorted(chain.from_iterable(((start, 1), (end, -1)) for start, end in holds))
-    most = now = 0
-    for _, step in steps:
-        now += step
-        most = max(most, now)
+    most = max(accumulate((step for _, step in steps), initial=0))
     return (
         0 < most <= permits,
         f"{len(holds):,} times a permit was granted; at most {most} of {permits} were held at once",

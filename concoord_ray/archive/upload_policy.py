@@ -129,8 +129,7 @@ class ChainWriter:
     @property
     def next_slot(self) -> int:
         """The archive can restore every slot below this one."""
-        is_ours = self.last is not None and self.successor is None
-        return self.last.next_slot if self.last is not None and is_ours and self.is_whole else NO_STATE
+        return self.last.next_slot if self.last is not None and self.successor is None and self.is_whole else NO_STATE
 
     @property
     def is_whole(self) -> bool:

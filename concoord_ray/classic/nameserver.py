@@ -577,10 +577,8 @@ class Route53(_RemoteZone):
             boto3 = importlib.import_module("boto3")
         except ImportError as error:
             raise ConfigurationError("Route 53 requires boto3: pip install 'concoord_ray[route53]'") from error
-        self._errors: tuple[type[Exception], ...] = (
-            importlib.import_module("botocore.exceptions").BotoCoreError,
-            importlib.import_module("botocore.exceptions").ClientError,
-        )
+        errors = importlib.import_module("botocore.exceptions")
+        self._errors: tuple[type[Exception], ...] = errors.BotoCoreError, errors.ClientError
         self._client = boto3.client("route53")
         self._zone = zone
 

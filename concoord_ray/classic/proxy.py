@@ -15,7 +15,6 @@ import atexit
 import contextlib
 import functools
 import os
-import re
 import socket
 import sys
 import threading
@@ -40,7 +39,7 @@ from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.releases import addition_in
 from concoord_ray.roles.member_directory import Directory
-from concoord_ray.runtime.safe_repr import text_of
+from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.signatures import longest_wait_s
 
 P = ParamSpec("P")
@@ -54,8 +53,6 @@ _LEAST_S = 1.0
 _LOOK_AGAIN_S = 0.2
 #: Timeout of ``repr`` and ``str``.
 _SHOW_S = 5.0
-#: The memory address in the default ``__repr__``. Proxies strip it, since it is valid only inside one executor.
-_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 class ProxySession:
@@ -342,7 +339,8 @@ class Proxy(ObjectManager, Reference):
     def _concoord_show(self, method: str) -> str:
         def show(target: _ProxiedObject, client: Client) -> str:
             command = target.command(client, method, (), {})
-            return _ADDRESS.sub("", client.call(command, readonly=True, timeout_s=_SHOW_S))
+            # A memory address is valid only inside one executor.
+            return ADDRESS.sub("", client.call(command, readonly=True, timeout_s=_SHOW_S))
 
         if not hasattr(self, "_concoord_target"):  # The proxy's constructor has not finished.
             return f"<{type(self).__name__} without a connection>"

@@ -654,7 +654,6 @@ def _hash(data: bytes) -> bytes:
     return state.digest()
 
 
-_encode_identity = msgspec.msgpack.Encoder().encode
 _decode_identity = msgspec.msgpack.Decoder(DataIdentity).decode
 
 
@@ -700,14 +699,14 @@ class Watermark:
     """
 
     def __init__(self, directory: Path, identity: DataIdentity) -> None:
-        self._identity = _encode_identity(identity)
+        self._identity = _encode(identity)
         self._descriptor = os.open(directory / WATERMARK_FILE, os.O_WRONLY)
 
     @staticmethod
     def create(directory: Path, identity: DataIdentity) -> None:
         """Make the file, durably, with nothing acknowledged yet."""
         path = directory / WATERMARK_FILE
-        replace_file(path, [_encode_watermark(0, _encode_identity(identity))])
+        replace_file(path, [_encode_watermark(0, _encode(identity))])
 
     def raise_to(self, commit: int) -> None:
         """Record ``commit`` as the last commit. The caller must have made that commit durable already."""

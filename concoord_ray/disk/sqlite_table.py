@@ -122,8 +122,8 @@ def explained(path: Path) -> Iterator[None]:
 
 def remove(path: Path) -> None:
     """Remove a database that never held anything."""
-    for file in (path, log_of(path), _index_of(path), path.with_name(path.name + "-journal")):
-        file.unlink(missing_ok=True)
+    for suffix in ("", "-wal", "-shm", "-journal"):
+        path.with_name(path.name + suffix).unlink(missing_ok=True)
 
 
 def sound_rows(path: Path) -> Iterator[Row]:
@@ -271,11 +271,6 @@ class Database:
     def close(self) -> None:
         """Close the database. What was committed is durable with or without this."""
         self._connection.close()
-
-
-def _index_of(path: Path) -> Path:
-    """Return the path of SQLite's index of its write-ahead log. The index is only a cache."""
-    return path.with_name(path.name + "-shm")
 
 
 def _check(path: Path, connection: sqlite3.Connection) -> None:

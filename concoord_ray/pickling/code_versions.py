@@ -54,7 +54,7 @@ from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_2, RULES_0_3
-from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
 from concoord_ray.runtime.methods import without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity
@@ -66,9 +66,8 @@ _dispatcher: Any = functools.singledispatch(len)
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 #: Folders of installed packages, in every Python installation and every home directory.
 _SITES = frozenset({"site-packages", "dist-packages"})
-_OURS = __name__.split(".", maxsplit=1)[0]
 #: Packages that are never sent by value, even if they are not installed: every replica has them.
-_NEVER_SENT = frozenset({_OURS, "builtins", "cloudpickle", "msgspec", "ray"})
+_NEVER_SENT = frozenset({PACKAGE, "builtins", "cloudpickle", "msgspec", "ray"})
 #: Packages of replicated classes, which are sent by value even if they are installed.
 _pinned: set[str] = set()
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
@@ -356,7 +355,8 @@ def goes_by_value(code: Any) -> bool:
     module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
     if isinstance(module, str):
         ship_by_value(module.partition(".")[0])
-        if module in ("builtins", f"{_OURS}.api.shipped") or is_compiled(module):  # Executors never import ``shipped``.
+        # Executors never import ``shipped``.
+        if module in ("builtins", f"{PACKAGE}.api.shipped") or is_compiled(module):
             return False
         if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
             return True  # It was unpickled, and is not this process's own module of that name.
@@ -520,7 +520,7 @@ def required_packages(cls: type) -> set[str]:
         graph = _Graph(cls)
         functions = (vertex for vertex in graph.vertices if type(vertex) is FunctionType)
         modules = graph.installed.union(*(imported_by(function.__code__) for function in functions))
-    return {module.partition(".")[0] for module in modules} - {_OURS, ""}
+    return {module.partition(".")[0] for module in modules} - {PACKAGE, ""}
 
 
 def where_used(cls: type, thing: Any) -> str:

@@ -8,13 +8,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-import msgspec
-
 from concoord_ray.archive.chain import time_text
 from concoord_ray.paxos.messages import Member, View, ordinal_of
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.clocks import SKEW_NS, jump_text
-from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, Refusal
+from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
 from concoord_ray.protocol.decoding import decode_batch, decode_command
 from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.protocol.messages import Busy, Reply
@@ -34,7 +32,6 @@ _NOTED_JUMPS, _JUMP_NOTED_S = 4, 24 * 3600.0
 #: A follower keeps this many of the latest lines of ``Applied.audited``.
 _KEPT_LINES = 1000
 _OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
-_decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
 
 class ReplicaMonitor:
@@ -80,7 +77,7 @@ class ReplicaMonitor:
                 if self._unlogged and (line := self._unlogged.pop((message.session, message.seq), None)):
                     log_event(EventKind.AUDIT, self._boot.name, line)
                 if message.outcome is REFUSED:
-                    self._meter.counts[metrics.REFUSALS, _decode_refusal(message.payload).error] += 1
+                    self._meter.counts[metrics.REFUSALS, decode_refusal(message.payload).error] += 1
             elif type(message) is Busy:
                 self._meter.counts[metrics.REFUSALS, "Busy"] += 1
 

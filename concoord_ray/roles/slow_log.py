@@ -112,10 +112,8 @@ class SlowLog:
             return ExecutorLoad()
         periods = self._periods
         calls_s = [each for period in periods for each in period.calls_s.items()]
-        objects, sessions = (
-            ChainMap(*(each.objects for each in periods)),
-            ChainMap(*(each.sessions for each in periods)),
-        )
+        objects = ChainMap(*(each.objects for each in periods))
+        sessions = ChainMap(*(each.sessions for each in periods))
         methods = _largest((each for period in periods for each in period.times_s.items()), length_s)
         return ExecutorLoad(
             length_s,
