@@ -52,12 +52,12 @@ examples:
 	$(LOOPBACK) HOME=$(abspath $(VENV))/examples $(VENV)/examples/bin/python -m pytest --noconftest tests/examples $(ARGS)
 
 # In an environment of their own too. The files are those that name one of the libraries, and here no test may be skipped.
-LIBRARIES := torch==2.13.0 pyarrow polars scipy scikit-learn
+LIBRARIES := torch==2.13.0 pyarrow polars scipy scikit-learn grpcio
 libraries:
 	$(PYTHON) -m venv $(VENV)/libraries
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
 	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) \
-	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn)"|cls\.needs' tests)
+	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
 
 # The tests that need no Ray and little time. For another Python: make quick PYTHON=python3.14 VENV=.venv/3.14
 quick: $(DEV)

@@ -49,7 +49,13 @@ from concoord_ray.api.ensemble import (
     note_list,
 )
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
-from concoord_ray.caller.ensemble_connection import EnsembleConnection, connection_to, find_connection, stand_in
+from concoord_ray.caller.ensemble_connection import (
+    EnsembleConnection,
+    connection_to,
+    find_connection,
+    find_relay,
+    stand_in,
+)
 from concoord_ray.caller.reference_counting import CountedReference, watch_end
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
@@ -759,6 +765,8 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
         found = find_connection(ensemble)
     if found is None:
         check_implicit_start(ensemble)
+        if (relay := find_relay()) is not None:
+            relay.run(check_implicit_start, ensemble)
         init(ensemble)
         found = connection_to(ensemble)
     return found

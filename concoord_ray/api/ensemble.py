@@ -29,7 +29,16 @@ from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, find_closed_ports, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
 from concoord_ray.archive.ownership import DesiredState
-from concoord_ray.caller.ensemble_connection import ask, ask_any, check_has_members, connection_to, detach, stand_in
+from concoord_ray.caller.ensemble_connection import (
+    ask,
+    ask_any,
+    check_has_members,
+    connection_to,
+    detach,
+    find_relay,
+    in_cluster,
+    stand_in,
+)
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.pagination import all_uses, list_all
 from concoord_ray.client.sharded_families import in_each
@@ -148,7 +157,7 @@ class Ensemble:
         check_has_members("resize()")
         if (plan := self._own_plan()) is None:
             raise shut_down_error(self.name)
-        return resize(plan, replicas, acceptors, timeout_s)
+        return in_cluster(resize, plan, replicas, acceptors, timeout_s)
 
     def shutdown(self, *, force: bool = False, timeout_s: float = 120.0) -> None:
         """Stop the ensemble, as ``concoord.shutdown`` does. No effect if this run has ended already."""
@@ -165,7 +174,7 @@ def _find_plan(name: str) -> Plan | None:
     """Return the plan of the run that has this name now, on Ray or in ``testing.local()``."""
     if (local := stand_in()) is not None:
         return local.running[name].plan if name in local.running else None
-    return gcs.find_plan(name) if ray.is_initialized() else None
+    return gcs.find_plan(name) if find_relay() or ray.is_initialized() else None
 
 
 def init(
@@ -271,8 +280,13 @@ def start_or_attach(
     check_name(name)
     if (local := stand_in()) is not None:
         return Ensemble(local.start(name, {**defaults, **given}).plan)
-    if not ray.is_initialized():
+    if find_relay() is None and not ray.is_initialized():
         ray.init()
+    if (relay := find_relay()) is not None:  # There the cluster's variables count too, and paths are the cluster's.
+        given |= {setting: value for setting, value in settings.items() if value is not None}
+        started = relay.run(start_or_attach, name, given, defaults, timeout_s, desired)
+        connection_to(name, started.id).client.wait_until_open(timeout_s)
+        return started
     until_s = time.monotonic() + timeout_s
     is_start = gcs.find_plan(name) is None
     while True:
@@ -443,6 +457,10 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
 def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
     if (local := stand_in()) is not None:
         local.stop(plan.name)
+        return
+    if (relay := find_relay()) is not None:
+        relay.run(functools.partial(_shut_down, force=force, timeout_s=timeout_s), plan)
+        detach(plan.name)
         return
     gcs.check_own_release(plan.name, "shutdown()")
     if force:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.caller.ensemble_connection import connection_to, connections
+from concoord_ray.caller.ensemble_connection import connection_to, connections, find_relay
 from concoord_ray.cluster import actors, archive_requests, gcs, placement
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Observed
@@ -135,6 +135,8 @@ def gather_status(plan: Plan) -> EnsembleStatus:
 
     While members are starved of CPU the wait is longer, or they would seem dead.
     """
+    if (relay := find_relay()) is not None:
+        return relay.run(gather_status, plan)
     gateways, layout, nodes = actors.gateways_of(plan), gcs.find_layout(plan), actors.find_nodes()
     run = gcs.find_run(plan)
     starved = [] if run is None else _starvation_notes(run, nodes)

@@ -186,6 +186,7 @@ def recover(
     given, wall_ns = with_environment(settings), checked_time(at)
     if not ray.is_initialized():
         ray.init()
+    actors.check_is_in_cluster("recover()")
     until_s = time.monotonic() + timeout_s
 
     # Choose the state.
@@ -252,6 +253,7 @@ def restore(
     ``max_frame_bytes``.
     """
     check_has_members("restore()")
+    actors.check_is_in_cluster("restore()")
     until_s, wall_ns = time.monotonic() + timeout_s, checked_time(at)
     name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)
     if at is None and source is None:

@@ -85,6 +85,7 @@ def restart(
     name, until_s = or_default(name), time.monotonic() + timeout_s
     if not ray.is_initialized():
         ray.init()
+    actors.check_is_in_cluster("restart()")
     _finish_last_restart(name, until_s)
     client = connection_to(name).client
     gcs.check_is_owner(name, "restart()")

@@ -13,10 +13,13 @@ just before the fork, to the ensembles of its handles. Direct calls work in the 
 
 A child that ``multiprocessing`` starts by ``spawn`` or ``forkserver`` gets only the address of its parent's cluster. At
 its first call it joins that as a driver, and reads the secret from the GCS as any other process does.
+
+A process that is connected by Ray Client has the same connections, which pass through its ``relay``.
 """
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import contextlib
 import functools
@@ -30,7 +33,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from itertools import product
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import ray
 from typing_extensions import override
@@ -38,7 +41,7 @@ from typing_extensions import override
 from concoord_ray.client import calls
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.actors import RayDiscovery, find_actor
+from concoord_ray.cluster.actors import RayDiscovery, describe, find_actor
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
@@ -46,20 +49,28 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.callers import job_id_of
 from concoord_ray.protocol.commands import OWN, Command
 from concoord_ray.protocol.lineage import are_related
+from concoord_ray.ray_private.cluster import is_client_server
 from concoord_ray.ray_private.worker import (
     TASKS,
     OwnRefs,
     actor_class,
+    address_for_child,
     connection_check,
     is_forked,
+    is_ray_client,
     is_worker,
     own_job,
     own_refs,
 )
 from concoord_ray.ray_private.worker import worker_id as ray_worker_id
-from concoord_ray.roles.member_directory import Boot, Directory, gateway_index
+from concoord_ray.roles.member_directory import Boot, Directory, MemberReport, gateway_index
+
+if TYPE_CHECKING:
+    from concoord_ray.caller.relay import Relay
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 #: How long to wait for a gateway to start, how often to check for it, and how often to ask Ray again to start it.
 _GATEWAY_TIMEOUT_S = 60.0
@@ -83,12 +94,16 @@ class EnsembleConnection:
     relatives: frozenset[str] = frozenset()
     #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
     stopped_here = ""
+    #: Set only in a process that is connected by Ray Client.
+    relay: Relay | None = None
 
     def __init__(self, plan: Plan, worker_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
         """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
         self.plan = plan
         #: Returns whether this process is still the Ray worker that has made this connection.
         self._is_connected = connection_check()
+        if (relay := find_relay()) is not None:
+            self.relay, self._is_connected = relay, lambda: relay.is_connected
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = bool(inherited_node_id)
         name_callers()
@@ -103,13 +118,14 @@ class EnsembleConnection:
             boot,
             discovery,
             description,
-            lambda: ray_worker_id() == worker_id,
+            self._is_connected if relay else lambda: ray_worker_id() == worker_id,
             gateway=gateway_index(node_id),
             start_gateway=None if self._is_inherited else self._start_gateway,
             is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(worker_id),
         )
         if self._is_inherited:
             self.client.tracker.advice = _IN_CHILD
+        self.client.tracker.messenger.peers.tunnel = None if relay is None else relay.connect
         self.client.learn(known)
         self.client.start()
         if known.members and not self._is_inherited:  # The client connects meanwhile.
@@ -153,7 +169,7 @@ class EnsembleConnection:
     @functools.cached_property
     def own_refs(self) -> OwnRefs | None:
         """The factory of ObjectRefs that this process resolves itself; None if Ray does not allow that."""
-        return own_refs()
+        return own_refs() if self.relay is None else None
 
     def gateway(self) -> Any:
         """Return the actor of this node's gateway, which is to supply the ObjectRef of a call that has already started.
@@ -201,7 +217,7 @@ class EnsembleConnection:
             return found
         from concoord_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
 
-        return start_gateway(plan, self.node_id)
+        return in_cluster(start_gateway, plan, self.node_id)
 
 
 class _OwnDiscovery(RayDiscovery):
@@ -220,6 +236,13 @@ class _OwnDiscovery(RayDiscovery):
             return known
         return await super().registries() if ray_worker_id() == self._worker_id else {}
 
+    @override
+    async def _describe(self, index: int) -> MemberReport | None:
+        if not is_ray_client():
+            return await super()._describe(index)
+        described = await asyncio.to_thread(in_cluster, describe, self._plan, [(Role.REGISTRY, index)])
+        return described.reports.get((Role.REGISTRY, index))
+
 
 _connections: dict[str, EnsembleConnection] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
@@ -232,6 +255,35 @@ _inherited: dict[str, tuple[Plan, Directory, str]] = {}
 _parents: list[EnsembleConnection] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
 _lock = threading.RLock()
+#: The relay of this process's last connection by Ray Client.
+_relay: Relay | None = None
+
+
+def find_relay() -> Relay | None:
+    """Return this process's relay, which is started if needed; None unless the process is connected by Ray Client.
+
+    Raises ConfigurationError from the loss of that connection until there is a new one. The next call would otherwise
+    start a Ray on this machine, with an ensemble of its own, in which every lock is free.
+    """
+    global _relay  # noqa: PLW0603
+    if _relay is not None and _relay.is_lost and ray_worker_id() in (b"", _relay.connection_id):
+        raise ConfigurationError(
+            "Ray Client has lost its connection to the cluster, so all that this process held is released. Call "
+            "ray.shutdown() and ray.init('ray://...'); then handles work again."
+        )
+    if not is_ray_client() or is_forked():
+        return None
+    from concoord_ray.caller.relay import Relay  # noqa: PLC0415  # It would slow every first call.
+
+    with _lock:
+        if _relay is None or not _relay.is_connected:
+            _relay = Relay(_detach_all)
+        return _relay
+
+
+def in_cluster(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a function of this package here, or by the relay if this process has one. It must be safe to repeat."""
+    return function(*arguments) if (relay := find_relay()) is None else relay.run(function, *arguments)
 
 
 class StandIn(Protocol):
@@ -291,6 +343,7 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
     known = _connections.get(name)
     if known is not None and known.is_usable() and _is_meant(known, ensemble, clients_id):
         return known
+    find_relay()  # It raises if Ray Client has lost its connection.
     worker_id = ray_worker_id() or _join_parent()
     if not worker_id:
         return None
@@ -432,7 +485,7 @@ class _ClusterAddress:
     """A value that is pickled as the address of this process's cluster at that moment, or as ""."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return str, (ray.get_runtime_context().gcs_address if ray_worker_id() else "",)
+        return str, (address_for_child(),)
 
 
 def _for_children() -> dict[str, Any]:
@@ -467,7 +520,9 @@ def _forget_in_child() -> None:
     global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
     _lock = threading.RLock()
     for name, connection in _connections.items():
-        _inherited[name] = (Plan.of(connection.client.tracker.messenger.boot), connection.directory, connection.node_id)
+        if connection.relay is None:
+            plan = Plan.of(connection.client.tracker.messenger.boot)
+            _inherited[name] = (plan, connection.directory, connection.node_id)
         _parents.append(connection)
         for descriptor in connection.client.descriptors():
             with contextlib.suppress(OSError):
@@ -482,6 +537,10 @@ def name_callers() -> None:
 
 
 name_callers()  # At import, so that even a task's first call is identified by that task.
+if is_client_server():
+    from concoord_ray.caller.relay import still_encoded
+
+    calls.instead_of_decoding = still_encoded
 atexit.register(_detach_all)
 _for_children().setdefault(__name__, _ClusterAddress())
 if hasattr(os, "register_at_fork"):

@@ -110,7 +110,7 @@ def start_for_ref(
             finished()
             call.is_taken = True
             return ref
-        return _by_gateway(connection, call, finished) if made is None else made
+        return _by_gateway(connection, call, finished, handles) if made is None else made
     except BaseException:
         # A release with refs among its arguments is not cancelled: it starts once those refs resolve.
         if not (arguments and call.flags & GIVES_BACK):
@@ -178,30 +178,70 @@ def _by_driver(
     return ref
 
 
-def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    client, tracker, own_refs = connection.client, connection.client.tracker, connection.own_refs
-    gateway = connection.gateway()
-    ref: ray.ObjectRef[Any] = gateway.collect.remote()
+def _by_gateway(
+    connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], kept: list[Any]
+) -> ray.ObjectRef[Any]:
+    """Return a ref of the gateway. ``finished`` empties ``kept``."""
+    client, relay, gateway = connection.client, connection.relay, connection.gateway()
+    drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
+    deliver = partial(_deliver, connection, gateway, call, finished)
+    if relay is not None and drop is not None:
+        ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen)
+        relay.follow(ref.hex(), deliver(ref), drop, client.off_loop)
+        return ref
+    ref = gateway.collect.remote()
+
+    def follow() -> None:
+        resolved = deliver(ref)
+        on_end(ref, lambda error: resolved(_is_unseen(error)), drop)
+
+    if relay is None:
+        follow()
+    else:  # Ray Client knows the ref's id only after a round trip, and its server needs the ref to read the value.
+        kept.append(ref)
+        client.off_loop(follow)
+    return ref
+
+
+def _deliver(
+    connection: EnsembleConnection,
+    gateway: Any,
+    call: PendingCall,
+    finished: Callable[[], None],
+    ref: ray.ObjectRef[Any],
+) -> Callable[[bool], None]:
+    """Have a call's result go to the gateway's ``ref``. Return the function for when that has resolved.
+
+    Its argument says whether the ref hides the result from its readers (``_is_unseen``).
+    """
+    client, tracker, own_refs, relay = (
+        connection.client,
+        connection.client.tracker,
+        connection.own_refs,
+        connection.relay,
+    )
     key = ref.task_id().hex()
 
     def post() -> None:
-        assert own_refs is not None
         assert call.ending is not None
-        with own_refs.in_use() as is_open:
-            if is_open:
-                gateway.post.remote(key, portable(call.ending), [token_for(_handles_of(call))])
+        if relay is not None:
+            relay.kept += _handles_of(call)
+            gateway.post.remote(key, portable(call.ending), [None])
+        elif own_refs is not None:
+            with own_refs.in_use() as is_open:
+                if is_open:
+                    gateway.post.remote(key, portable(call.ending), [token_for(_handles_of(call))])
 
-    def resolved(error: BaseException | None) -> None:
-        if _is_unseen(error) and not call.flags & GIVES_BACK:
+    def resolved(is_unseen: bool) -> None:
+        if is_unseen and not call.flags & GIVES_BACK:
             client.cancel(call)
         else:
             call.is_taken = True
         tracker.gateway.resolved.append(key)
         finished()
 
-    client.on_loop(tracker.gateway.add, key, call, None if own_refs is None else partial(client.off_loop, post))
-    on_end(ref, resolved, partial(client.on_loop, tracker.drop, call) if call.flags & _TAKES else None)
-    return ref
+    client.on_loop(tracker.gateway.add, key, call, partial(client.off_loop, post) if own_refs or relay else None)
+    return resolved
 
 
 def _is_unseen(error: BaseException | None) -> bool:

@@ -17,22 +17,23 @@ from concoord_ray.net.probe import check_tls
 from concoord_ray.ray_private.cluster import cluster_address, own_clusters
 
 _CONNECT_TIMEOUT_S = 5.0
+_RAY_CLIENT = "ray://"
 
 
 def connect(address: str) -> None:
-    """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver.
+    """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver, or by Ray Client ("ray://...").
 
     Raises ConfigurationError if there is no such cluster, or if it refuses this process or has other TLS settings.
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
     found = find_cluster(address)
-    if ":" in found:
+    if ":" in found and not found.startswith(_RAY_CLIENT):
         check_tls(Address.parse(found, 0), is_name_checked=True)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
     try:
         with _muted_stderr():  # Ray's C++ code reports there that its log is off.
             ray.init(address=found, namespace=gcs.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
-    except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
+    except (ConnectionError, ImportError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
         more = ""
         if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.
             more = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
@@ -56,16 +57,19 @@ def _muted_stderr() -> Iterator[None]:
 
 
 def find_cluster(address: str) -> str:
-    """Return the address of the cluster's GCS, as "host:port". Raises ConfigurationError if nothing listens there.
+    """Return the address of the cluster's GCS, or Ray Client's. Raises ConfigurationError if nothing listens there.
 
     ``ray.init`` would retry a dead address for many minutes. "auto" finds only a cluster in which this user has
     a node on this machine, because whoever runs a cluster can run code in its drivers.
     """
     named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
+    if named.startswith(_RAY_CLIENT):
+        _check_that_somebody_listens(named.removeprefix(_RAY_CLIENT))
+        return named
     if "://" in named:
         raise ConfigurationError(
-            f"The address {named} is for Ray Client or for jobs, and does not reach ensembles. Run this on a node of "
-            f"the cluster, with --address host:port or without RAY_ADDRESS."
+            f"The address {named} is for jobs, and does not reach ensembles. Give Ray Client's address, ray://..., "
+            f"or run this on a node of the cluster, with --address host:port or without RAY_ADDRESS."
         )
     if address != "auto" and not address.rpartition(":")[2].isdigit():
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
@@ -93,5 +97,5 @@ def _check_that_somebody_listens(address: str) -> None:
         return  # ``ray.init`` itself finds the cluster.
     try:
         socket.create_connection((host.strip("[]"), int(port)), _CONNECT_TIMEOUT_S).close()
-    except OSError as error:
+    except (OSError, ValueError) as error:
         raise ConfigurationError(f"No Ray cluster answers at {address}: {error}.") from error

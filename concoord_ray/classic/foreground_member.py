@@ -202,6 +202,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             connect_or_start(options.address)
         else:
             connect(found.ray_address)
+        actors.check_is_in_cluster()
         ending.catch()  # Again, since Ray has installed its own signal handlers.
         plan = _start_ensemble(options) if found is None else _find_ensemble(found)
         with _membership(plan, role, may_add=found is not None) as terminal:

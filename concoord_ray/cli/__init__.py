@@ -66,7 +66,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     anywhere.add_argument(
         "--address",
         default="auto",
-        help="host:port of the Ray cluster; by default $RAY_ADDRESS, or the one that runs on this machine",
+        help="host:port of the Ray cluster, or ray://...; by default $RAY_ADDRESS, or the one on this machine",
     )
     subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     modules = (SUBCOMMANDS[command],) if command in SUBCOMMANDS else dict.fromkeys(SUBCOMMANDS.values())

@@ -166,7 +166,8 @@ def _init(options: argparse.Namespace) -> int:
         raise ConfigurationError(f"--timeout {options.timeout:g}: give a positive number of seconds.")
     until_s = time.monotonic() + options.timeout
     connect(options.address)
-    _wait_for_nodes(options.wait_for_nodes, config, until_s)
+    if options.wait_for_nodes:
+        _wait_for_nodes(options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
     start = ensemble.take_over if options.take_over else ensemble.init
     started = start(options.name, timeout_s=left_s, **given)

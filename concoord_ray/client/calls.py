@@ -393,8 +393,14 @@ class EncodedError(Encoded, Exception):
         return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
 
 
+#: Set in a process that only passes the values of refs on. Its result takes the place of a decoded value.
+instead_of_decoding: Callable[[Result, object], Any] | None = None
+
+
 def _decoded(result: Result, token: object) -> Any:
-    handles = pickle.loads(result.make_handle)
+    handles = pickle.loads(result.make_handle)  # This imports the module that may set ``instead_of_decoding``.
+    if instead_of_decoding is not None:
+        return instead_of_decoding(result, token)
     if token is not None:
         handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:

@@ -1,7 +1,8 @@
 """The fast path: a thread that blocks for a call sends it and reads the reply itself, so no other thread has to wake.
 
 It is only a shortcut. If the reply is late, or anything unexpected happens, the client's event loop takes over
-the ``PendingCall`` and sends the same entry again, which the log executes once (Rule R2). It is not used with TLS.
+the ``PendingCall`` and sends the same entry again, which the log executes once (Rule R2). It is not used with TLS,
+nor through Ray Client.
 """
 
 from __future__ import annotations
@@ -200,8 +201,8 @@ class FastPath:
             self._free.pop().close()
 
     def _may_open(self) -> bool:
-        has_tls = self._tracker.messenger.peers.has_tls
-        return not has_tls and self.connection() is None and time.monotonic() >= self._open_at_s
+        is_plain_tcp = self._tracker.messenger.peers.is_plain_tcp
+        return is_plain_tcp and self.connection() is None and time.monotonic() >= self._open_at_s
 
     def _open(self) -> None:
         leader = self._tracker.leader_address()

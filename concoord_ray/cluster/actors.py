@@ -50,7 +50,7 @@ from concoord_ray.ray_private.cluster import (
     without_advice_on_groups,
     worker_ports,
 )
-from concoord_ray.ray_private.worker import StoredValue, store_for_owner
+from concoord_ray.ray_private.worker import StoredValue, is_ray_client, store_for_owner
 from concoord_ray.roles.member_directory import (
     Boot,
     Discovery,
@@ -78,8 +78,18 @@ _BUNDLE_MEMORY_BYTES = 3 * ROLE_MEMORY_BYTES
 _BUNDLE = {"memory": float(_BUNDLE_MEMORY_BYTES)}
 
 
+def check_is_in_cluster(what: str = "This") -> None:
+    """Raise ConfigurationError if this process is connected by Ray Client. ``what`` names the refused operation."""
+    if is_ray_client():
+        raise ConfigurationError(
+            f"{what} acts on the cluster's nodes or disks, which Ray Client (ray://...) does not reach. Run it on a "
+            f"node of the cluster, for example by 'ray job submit' or 'kubectl exec'."
+        )
+
+
 def alive_nodes() -> dict[str, Any]:
     """Return Ray's descriptions of the nodes that count as alive, by node id."""
+    check_is_in_cluster()
     nodes: Any = ray.nodes  # It has no types.
     return {node["NodeID"]: node for node in nodes() if node["Alive"]}
 

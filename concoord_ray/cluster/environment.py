@@ -31,7 +31,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
-from concoord_ray.ray_private.worker import is_worker, worker_id
+from concoord_ray.ray_private.worker import is_ray_client, is_worker, worker_id
 
 _PACKAGE = Path(__file__).parents[1]
 #: How long a process waits for the reconciler, which may be starting.
@@ -187,7 +187,7 @@ def launch() -> None:
 
 def differing_libraries(plan: Plan, cls: type) -> list[str]:
     """Return a message for each library used by ``cls`` that is missing on the members or has another version there."""
-    if _has_members_environment(plan):
+    if _has_members_environment(plan) and not is_ray_client():
         return []
     versions = versions_of(required_packages(cls) - sys.stdlib_module_names)
     here = {module: version for module, version in versions.items() if version is not None}

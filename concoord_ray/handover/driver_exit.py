@@ -27,7 +27,7 @@ from concoord_ray.errors import ConcoordError
 from concoord_ray.handover.desired_state import stop
 from concoord_ray.handover.flush import await_archive
 from concoord_ray.ray_private.cluster import has_started_gcs
-from concoord_ray.ray_private.worker import is_worker, worker_id
+from concoord_ray.ray_private.worker import is_ray_client, is_worker, worker_id
 
 logger = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ def _is_in_environment() -> bool:
 def leave() -> None:
     """Bring the archives up to date, once for each connection to Ray. Failures are logged, and not raised."""
     global _left_id  # noqa: PLW0603
-    if os.getpid() != _PID or worker_id() in (b"", _left_id) or is_worker():
+    if os.getpid() != _PID or worker_id() in (b"", _left_id) or is_worker() or is_ray_client():
         return
     _left_id = worker_id()
     context = ray.get_runtime_context()

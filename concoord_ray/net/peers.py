@@ -19,7 +19,7 @@ import ssl
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, partial
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from typing_extensions import override
 
@@ -79,6 +79,9 @@ _RECONNECT_MAX_S = 1.0
 #: The delay after a refusal that a quick retry cannot fix: wrong secret, ensemble or version.
 _REFUSED_RETRY_S = 10.0
 
+#: Returns a socket that leads to an address, for a process that cannot connect there itself. It does not block.
+Tunnel = Callable[[Address], socket.socket]
+
 
 class Dialer:
     """One connection to one address, dialed again whenever it is lost. For the event loop's thread only."""
@@ -92,6 +95,7 @@ class Dialer:
         expected: Member | None = None,
         *,
         tls: ssl.SSLContext | None = None,
+        tunnel: Tunnel | None = None,
     ) -> None:
         """``expected`` is the member that must answer (None: any peer with the secret).
 
@@ -112,6 +116,7 @@ class Dialer:
         self._handler = handler
         self._expected = expected
         self._tls = tls
+        self._tunnel = tunnel
         self._task: asyncio.Task[None] | None = None
         #: Set while no connection is open or closing.
         self._idle = asyncio.Event()
@@ -199,8 +204,9 @@ class Dialer:
         timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
         try:
             checked_port(address.port)
+            where: dict[str, Any] = address._asdict() if self._tunnel is None else {"sock": self._tunnel(address)}
             await asyncio.get_running_loop().create_connection(
-                lambda: stranger, address.host, address.port, ssl=self._tls, ssl_handshake_timeout=timeout_s,
+                lambda: stranger, **where, ssl=self._tls, ssl_handshake_timeout=timeout_s,
                 server_hostname="" if self._tls is not None else None,
             )  # fmt: skip
         except ssl.SSLCertVerificationError as error:
@@ -260,6 +266,8 @@ class Peers(Handler):
 
     def __init__(self, identity: PeerIdentity, secret: bytes, config: Config, handler: PeerHandler) -> None:
         self.identity = identity
+        #: If this is set, all connections are dialed through it.
+        self.tunnel: Tunnel | None = None
         self._secret = secret
         self._max_frame_bytes = config.max_frame_bytes
         self._max_clients = config.max_client_connections
@@ -275,9 +283,9 @@ class Peers(Handler):
         self._is_closing = False
 
     @property
-    def has_tls(self) -> bool:
-        """Whether the connections use TLS."""
-        return self._tls is not None
+    def is_plain_tcp(self) -> bool:
+        """Whether the connections use neither TLS nor a tunnel."""
+        return self._tls is None and self.tunnel is None
 
     async def listen(self, host: str, ports: Sequence[int] = ()) -> Address:
         """Accept connections at the first free one of ``ports``, by default at any port, and return the address."""
@@ -304,7 +312,9 @@ class Peers(Handler):
                 self._dialers.pop(member).close()
         for member, address in addresses.items():
             if member not in self._dialers:
-                dialer = Dialer(self.identity, self._secret, self._max_frame_bytes, self, member, tls=tls)
+                dialer = Dialer(
+                    self.identity, self._secret, self._max_frame_bytes, self, member, tls=tls, tunnel=self.tunnel
+                )
                 self._dialers[member] = dialer
                 dialer.dial(address)
 

@@ -147,6 +147,9 @@ class Placeholder(NamedTuple):
     position: int
 
 
+_OBJECT_REFS = ("ObjectRef", "ClientObjectRef", "ReadyRef")
+
+
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     """The base of our picklers. It sends uninstalled code by value, and refuses what cannot be replicated."""
 
@@ -187,7 +190,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return StateProperty.__reduce__(obj)
         if kind is CommandCache or (kind is LruCache and goes_by_value(obj)):
             return reduce_cache(obj, is_state=self._is_state)
-        if kind.__name__ in ("ObjectRef", "ReadyRef") and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
+        if kind.__name__ in _OBJECT_REFS and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
             raise TypeError(
                 "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
                 "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."

@@ -235,6 +235,15 @@ def worker_ports(node_id: str) -> Sequence[int]:
     return range(low, (high or 65535) + 1) if low else ()
 
 
+def is_client_server() -> bool:
+    """Return whether this process is the driver that Ray starts for a connection of Ray Client.
+
+    If Ray's internals change: return False. Results of ``.remote()`` then reach the client as copies of its classes.
+    """
+    main = getattr(sys.modules.get("__main__"), "__spec__", None)
+    return getattr(main, "name", "") == "ray.util.client.server.__main__"
+
+
 def _is_gcs(words: list[str], session: str) -> bool:
     return f"--session-name={session}" in words and any(word.endswith("gcs_server") for word in words)
 

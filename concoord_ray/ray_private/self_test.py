@@ -176,6 +176,6 @@ _TRIALS: dict[Callable[[], object], str] = {
     cluster.knows_job_variables: "members may inherit the runtime_env of the job that starts them",
     _knows_this_worker: "calls are slower, and may hang in a forked child",
     _finds_clusters: "the concoord command needs --address",
-    lambda: not worker.is_ray_client(): "a process that uses Ray Client is not told why it finds no ensemble",
+    lambda: not worker.is_ray_client(): "a process that uses Ray Client reaches no ensemble",
     worker.actor_class: "'concoord ps' shows an actor without a name by its pid alone",
 }

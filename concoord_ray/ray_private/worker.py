@@ -41,6 +41,8 @@ _PICKLING = ["dump", "dumps", "_serialize_to_pickle5"]
 #: The same for the code of a remote function or an actor class, and the modules that call the outermost of these.
 _PICKLING_CODE = ["dump", "dumps", "pickle_dumps"]
 _EXPORTING = ("ray.remote_function", "ray._private.function_manager")
+#: The same for all that Ray Client and its server send each other.
+_PICKLING_FOR_CLIENT = (["dump", "dumps_from_client"], ["dump", "dumps_from_server"])
 #: The method that registers a callback for when an ObjectRef goes out of scope.
 _ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
 
@@ -63,13 +65,15 @@ _POLL_S = 0.2
 def worker_id() -> bytes:
     """Return Ray's id of this process, which changes with every ``ray.init``; empty if the process is not connected.
 
+    A process that is connected by Ray Client has the id of that connection.
+
     If Ray's internals change: each call takes two microseconds more, and takes a lock of Ray, which a forked child may
     find held for ever.
     """
     try:
         worker: Any = ray._private.worker.global_worker
         # ``ray.shutdown`` drops the node first: a thread that attached later would use Ray's core as it stops.
-        return bytes(worker.worker_id) if worker.connected and worker.node is not None else b""
+        return bytes(worker.worker_id) if worker.connected and worker.node is not None else _client_id()
     except signs_of_change():
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
 
@@ -170,15 +174,56 @@ def _has_task() -> bool:
     return ray.get_runtime_context().get_task_id() is not None
 
 
+def _client() -> Any:
+    """Return the calling thread's connection of Ray Client, None if it has none."""
+    context = find("ray.util.client", "ray.get_context")()
+    return context.client_worker if context.is_connected() else None
+
+
+def _client_id() -> bytes:
+    return b"" if (client := _client()) is None else bytes(client._client_id, "ascii")
+
+
 def is_ray_client() -> bool:
     """Return whether this process is connected by Ray Client ("ray://..."), and so is not part of the cluster.
 
-    If Ray's internals change: such a process is told that there is no ensemble.
+    If Ray's internals change: return False. Such a process then reaches no member.
     """
     try:
-        return bool(find("ray.util.client", "ray.is_connected")())
+        return bool(_client_id())
     except signs_of_change():
         return False
+
+
+def address_for_child() -> str:
+    """Return the address by which a new process connects to Ray as this one has; empty if this one has not.
+
+    If Ray's internals change: the child of a process that uses Ray Client tries to join the cluster directly.
+    """
+    with contextlib.suppress(*signs_of_change()):
+        if (client := _client()) is not None:
+            return f"ray://{client._conn_str}"
+    return str(ray.get_runtime_context().gcs_address) if worker_id() else ""
+
+
+def before_client_closes(leave: Callable[[], None]) -> None:
+    """Call ``leave`` when this process ends its connection of Ray Client, while that still works.
+
+    Raises ConfigurationError for a connection with ``allow_multiple=True``, which other threads cannot use.
+
+    If Ray's internals change: after ``ray.shutdown``, the process's locks stay held until its lease ends.
+    """
+
+    def leave_first() -> None:
+        try:
+            leave()
+        finally:
+            close()
+
+    with contextlib.suppress(*signs_of_change()):
+        if not find("ray.util.client", "ray.is_default")():
+            raise ConfigurationError("Ensembles cannot be used with ray.init(allow_multiple=True): leave that out.")
+        close, _client().close = _client().close, leave_first
 
 
 def task_attempt() -> int:
@@ -259,7 +304,8 @@ def stays_in_job() -> bool:
     """
     frames = _calling_frames()
     names = [each.f_code.co_name for each in frames[:3]]
-    return names == _PICKLING or (names == _PICKLING_CODE and frames[3].f_globals.get("__name__") in _EXPORTING)
+    is_code = names == _PICKLING_CODE and frames[3].f_globals.get("__name__") in _EXPORTING
+    return names == _PICKLING or is_code or names[:2] in _PICKLING_FOR_CLIENT
 
 
 def _calling_frames() -> list[FrameType]:
@@ -585,21 +631,15 @@ class Records:
 def records() -> Records:
     """Return the package's records: Ray's internal key-value store.
 
-    Raises ConfigurationError if this process is connected by Ray Client: it could read the records, but reach no
-    member. Also raises it in a fork, where any request would hang.
+    Raises ConfigurationError in a fork, where any request would hang.
 
     If Ray's internals change: raise ConfigurationError. Ray Serve and Ray Jobs depend on the same store.
     """
-    if is_ray_client():
-        raise ConfigurationError(
-            "This process is connected by Ray Client (ray://...), which does not reach ensembles: their members are "
-            "called directly. Run it on a node of the cluster, with ray.init() or 'ray job submit'; or make the calls "
-            "in a Ray task, which runs there."
-        )
     if is_forked():
         raise ConfigurationError(
             "This process was forked from one that uses Ray, so it can call only the ensembles of which its parent had "
-            "a handle at the fork. Get a handle before you fork, or start the process by 'spawn' or 'forkserver'."
+            "a handle at the fork, and none through Ray Client. Get a handle before you fork, or start the process by "
+            "'spawn' or 'forkserver'."
         )
     names = ("_internal_kv_get", "_internal_kv_put", "_internal_kv_del", "_internal_kv_list")
     try:

@@ -110,7 +110,7 @@ def test_subcommands_refuse_an_address_without_a_ray_cluster(
     assert f":{port}" in said
 
 
-@pytest.mark.parametrize("address", ["ray://127.0.0.1:10001", "nonsense", "127.0.0.1:port"])
+@pytest.mark.parametrize("address", ["http://127.0.0.1:8265", "nonsense", "127.0.0.1:port"])
 def test_invalid_addresses_are_refused(capsys: pytest.CaptureFixture[str], address: str) -> None:
     assert address in refusal(capsys, "ls", "--address", address)
 
@@ -131,11 +131,11 @@ sys.exit(main())
     assert (done.returncode, done.stdout, done.stderr) == (130, b"", b"")
 
 
-def test_a_ray_client_address_in_the_environment_is_refused(
+def test_an_address_for_jobs_in_the_environment_is_refused(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:10001")
-    assert "ray://127.0.0.1:10001 is for Ray Client" in refusal(capsys, "status")
+    monkeypatch.setenv("RAY_ADDRESS", "http://127.0.0.1:8265")
+    assert "http://127.0.0.1:8265 is for jobs" in refusal(capsys, "status")
 
 
 def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -10,11 +10,9 @@ from typing import Any, cast
 
 import pytest
 import ray
-from ray.util.client import ray as client
 
 import concoord_ray as concoord
 from concoord_ray.caller.ensemble_connection import detach
-from concoord_ray.errors import ConfigurationError
 from concoord_ray.ray_private import cluster as of_cluster
 from concoord_ray.ray_private import self_test, shutdown, worker
 from concoord_ray.ray_private.worker import Records
@@ -304,11 +302,3 @@ def test_concurrent_puts_of_a_record_have_one_winner(records: Records) -> None:
         existed = list(threads.map(lambda n: records.put("test:race", b"%d" % n, overwrite=False), range(8)))
     assert existed.count(False) == 1
     assert records.get("test:race") == b"%d" % existed.index(False)
-
-
-def test_ray_client_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Through Ray Client a process would find ensembles, but could not connect to them."""
-    monkeypatch.setattr(client, "is_connected", lambda: True)
-    for call in (concoord.init, concoord.status, concoord.shutdown, lambda: concoord.get("x", ensemble="unknown")):
-        with pytest.raises(ConfigurationError, match="Ray Client"):
-            call()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net import connection, handshake, peers, probe
-from concoord_ray.net.handshake import RefusalReason
+from concoord_ray.net.handshake import Address, RefusalReason
 from concoord_ray.net.peers import Dialer
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Recorder, Stranger, dialing, until
 from tests.support.certificates import use
@@ -142,3 +143,13 @@ async def test_a_member_answers_a_probe_over_tls(contexts: Contexts) -> None:
         assert await asyncio.to_thread(probe.is_member, address, REPLICA.member, REPLICA.ensemble, 20.0)
         assert not await asyncio.to_thread(probe.is_member, address, REPLICA.member, "another", 20.0)
         assert not await asyncio.to_thread(probe.is_member, address, CLIENT.member, REPLICA.ensemble, 20.0)
+
+
+async def test_tls_reaches_from_end_to_end_through_a_tunnel(contexts: Contexts) -> None:
+    async with Listener(tls=contexts[0]) as listener:
+        near = socket.create_connection(await listener.listen())
+        dialer = Dialer(CLIENT, SECRET, MAX_FRAME_BYTES, Recorder(), tls=contexts[1], tunnel=lambda _: near)
+        dialer.dial(Address("192.0.2.1", 1))
+        await until(lambda: dialer.connection is not None)
+        dialer.close()
+        await dialer.wait_closed()
