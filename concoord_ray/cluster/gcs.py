@@ -572,10 +572,7 @@ def drained_nodes() -> set[str]:
 
 def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
     """Add a node to ``drained_nodes``, or remove it. ``patience_s`` is how long the drain may wait for holders."""
-    if is_drained:
-        records().put(f"drain:{node_id}", str(patience_s).encode(), overwrite=True)
-    else:
-        records().delete(f"drain:{node_id}")
+    _put_or_delete(f"drain:{node_id}", str(patience_s).encode() if is_drained else None)
 
 
 def drain_patience_s(node_id: str) -> float:
@@ -620,11 +617,7 @@ def find_spreads(family: str) -> list[Spread]:
 
 def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
     """Add a ``Spread`` to ``find_spreads``, or remove it."""
-    key = f"family:{family!r}:{msgspec.json.encode(spread).decode()}"
-    if is_spread:
-        records().put(key, b"1", overwrite=True)
-    else:
-        records().delete(key)
+    _put_or_delete(f"family:{family!r}:{msgspec.json.encode(spread).decode()}", b"1" if is_spread else None)
 
 
 def find_keepers(name: str) -> list[str]:
@@ -634,10 +627,7 @@ def find_keepers(name: str) -> list[str]:
 
 def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
     """Add a job or a process to ``find_keepers``, or remove it."""
-    if is_keeper:
-        records().put(f"keeper:{name}:{keeper}", b"1", overwrite=True)
-    else:
-        records().delete(f"keeper:{name}:{keeper}")
+    _put_or_delete(f"keeper:{name}:{keeper}", b"1" if is_keeper else None)
 
 
 def find_job_default(job_id: str) -> str | None:
@@ -723,6 +713,13 @@ def find_plans() -> list[Plan]:
         with contextlib.suppress(OtherVersion):
             found.append(find_plan(name))
     return [plan for plan in found if plan is not None]
+
+
+def _put_or_delete(key: str, value: bytes | None) -> None:
+    if value is None:
+        records().delete(key)
+    else:
+        records().put(key, value, overwrite=True)
 
 
 def _numbers(name: str, prefix: str) -> list[int]:

@@ -257,21 +257,17 @@ class ReconcilerActor:
 
 
 def create_reconciler(plan: Plan) -> Any:
-    """Return the reconciler's actor; start it, in this process's environment, if there is none.
+    """Return the reconciler's actor; start it, in this process's environment, if there is none."""
+    return actors.find_actor(plan.reconciler_name) or create_on_head(plan, ReconcilerActor, plan.reconciler_name)
+
+
+def create_on_head(plan: Plan, cls: type, name: str) -> Any:
+    """Return the actor with this name; start one of ``cls`` if there is none.
 
     It runs on the head node, which is never scaled down, and without which Ray could place nothing anyway.
     """
-    if (found := actors.find_actor(plan.reconciler_name)) is not None:
-        return found
-    options = {
-        **actors.options_of(plan.reconciler_name),
-        "memory": None,
-        "resources": actors.on_head(),
-        "max_task_retries": -1,
-    }
-    return (
-        actors.actor_class(ReconcilerActor).options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
-    )
+    options = {**actors.options_of(name), "memory": None, "resources": actors.on_head(), "max_task_retries": -1}
+    return actors.actor_class(cls).options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
 
 
 def versions_of(modules: Iterable[str]) -> dict[str, str | None]:

@@ -48,6 +48,7 @@ from concoord_ray.cluster import actors, archive_requests, environment, gcs, mem
 from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, retry_missing_code, unloaded, unobserved
 from concoord_ray.cluster.monitoring import EventRecorder
+from concoord_ray.cluster.reconciler import create_on_head
 from concoord_ray.cluster.restart import find_replaced
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
@@ -522,6 +523,4 @@ def wake_controller(plan: Plan) -> None:
 
 def create_controller(plan: Plan) -> Any:
     """Return the controller's actor; start it, in this process's environment, if there is none."""
-    options = {**actors.options_of(plan.controller_name), "memory": None, "resources": actors.on_head()}
-    boot = msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0))
-    return actors.actor_class(ControllerActor).options(**options, max_task_retries=-1).remote(boot)
+    return create_on_head(plan, ControllerActor, plan.controller_name)
