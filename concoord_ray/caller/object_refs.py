@@ -214,12 +214,8 @@ def _deliver(
 
     Its argument says whether the ref hides the result from its readers (``_is_unseen``).
     """
-    client, tracker, own_refs, relay = (
-        connection.client,
-        connection.client.tracker,
-        connection.own_refs,
-        connection.relay,
-    )
+    client, tracker = connection.client, connection.client.tracker
+    own_refs, relay = connection.own_refs, connection.relay
     key = ref.task_id().hex()
 
     def post() -> None:

@@ -45,7 +45,7 @@ from concoord_ray.net.handshake import (
     checked_port,
     checked_secret,
 )
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, bind, bind_first
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, bind_first
 from concoord_ray.paxos.messages import Member, Role
 
 logger = logging.getLogger(__name__)
@@ -497,13 +497,6 @@ class Listener:
         self._log = _RefusalLog()
         self._idle = asyncio.Event()
         self._idle.set()
-
-    async def start(self, host: str, port: int) -> Address:
-        """Listen on ``host`` and ``port`` (0: any free one) and return the address with the actual port.
-
-        Raises ConfigurationError if the address is not one of this machine or is taken.
-        """
-        return self.accept_on(bind(host, port))
 
     def accept_on(self, listening: socket.socket) -> Address:
         """Accept connections on a socket that is bound already, and return its address. ``close`` closes it."""

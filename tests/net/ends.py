@@ -12,6 +12,7 @@ from concoord_ray.net import peers
 from concoord_ray.net.connection import Connection, Handler
 from concoord_ray.net.handshake import Address, PeerIdentity, RefusalReason
 from concoord_ray.net.peers import Dialer
+from concoord_ray.net.sockets import bind
 from concoord_ray.paxos.messages import Member, Role
 
 SECRET = b"s" * 32
@@ -130,6 +131,9 @@ class Listener(peers.Listener):
             note(reason, *details)
 
         vars(self._log)["note"] = count
+
+    async def start(self, host: str, port: int) -> Address:
+        return self.accept_on(bind(host, port))
 
     async def listen(self) -> Address:
         """Start on a free port."""
