@@ -22,6 +22,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Generic,
+    Literal,
     NamedTuple,
     ParamSpec,
     Protocol,
@@ -124,12 +125,22 @@ _OURS = f"{__name__.partition('.')[0]}."
 _warned: WeakSet[type] = WeakSet()
 
 
+class _Copying(NamedTuple):
+    """The fields of ``Create`` and ``Upgrade`` by which a class begins replicated by state."""
+
+    by_state: bool = False
+    suspicion: str = ""
+
+
+_NO_COPYING = _Copying()
+
+
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
 
-    def __init__(self, cls: type[Any], **options: Any) -> None:
+    def __init__(self, cls: type[Any], copying: _Copying = _NO_COPYING, /, **options: Any) -> None:
         check_options(cls.__name__, options, Options.__annotations__)
-        self._cls = cls
+        self._cls, self._copying = cls, copying
         #: The options that were given.
         self.chosen = options
         name, namespace, lifetime = map(options.get, ("name", "namespace", "lifetime"))
@@ -159,7 +170,7 @@ class ReplicatedClass(Generic[P, H_co]):
         chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
         if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
-        return ReplicatedClass(self._cls, **chosen)
+        return ReplicatedClass(self._cls, self._copying, **chosen)
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Create an object, and return its handle.
@@ -292,6 +303,7 @@ class ReplicatedClass(Generic[P, H_co]):
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(own_job(), site.file, site.line),
             ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
+            **self._copying._asdict(),
         )
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
@@ -397,15 +409,15 @@ def _location(cls: type) -> str:
 class _Attribute(OnClass):
     """One of the attributes ``remote``, ``options``, ``aio``, ``keyed`` and ``__wrapped__`` of a decorated class."""
 
-    def __init__(self, cls: type, name: str, options: Mapping[str, Any]) -> None:
+    def __init__(self, cls: type, name: str, options: Mapping[str, Any], copying: _Copying) -> None:
         super().__init__(cls, name)
-        self._options = options
+        self._options, self._copying = options, copying
 
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None and vars(owner).get(self.name) is self:
             if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
                 raise AttributeError("inspect would take the class for a wrapper, and look at something else")
-            return getattr(ReplicatedClass[..., Handle[Any]](owner, **self._options), self.name)
+            return getattr(ReplicatedClass[..., Handle[Any]](owner, self._copying, **self._options), self.name)
         return self.of_class(instance, owner)
 
 
@@ -578,16 +590,22 @@ def replicated(cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
 
 
 @overload
-def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options]) -> _Decorator: ...
+def replicated(
+    *, determinism: Determinism = "refuse", replicate: Literal["auto", "state"] = "auto", **options: Unpack[Options]
+) -> _Decorator: ...
 
 
-def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
+def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicate: str = "auto", **options: Any) -> Any:
     """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
 
     The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
-    ordinary class, with these rules: its methods are deterministic (clocks and random numbers are fine: they come from
-    the log), do no input or output, and its attributes, arguments and results can be pickled. Calls
-    are executed one at a time, in the same order on every replica.
+    ordinary class, with these rules: its methods do no input or output, and its attributes, arguments and results can
+    be pickled. Calls are executed one at a time, in the same order on every replica. Clocks and random numbers come
+    from the log.
+
+    If calls leave different states on the replicas, as the order of a set may, the class is from then on replicated by
+    state: the log carries the leader's state after such calls. ``replicate="state"`` does that from the first call, so
+    that not even the first difference can be lost with the leader. It raises OtherVersion with an ensemble of 0.3.0.
 
     If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,
     including ``self``, the caller receives a handle of it. An object without a name lives as long as another replicated
@@ -608,25 +626,27 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         if not isinstance(decorated, type):
             raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
         ReplicatedClass(decorated, **options)  # Checks the options.
-        _check(decorated, determinism)
+        if replicate not in ("auto", "state"):
+            raise ConfigurationError(f'replicate={replicate!r}: use "auto" or "state".')
+        copying = _Copying(replicate == "state", _check(decorated, determinism))
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
         for attribute, member in list(vars(decorated).items()):
             if replicable(member) is not member:
                 setattr(decorated, attribute, replicable(member))
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
-            setattr(decorated, attribute, _Attribute(decorated, attribute, options))
+            setattr(decorated, attribute, _Attribute(decorated, attribute, options, copying))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
         return decorated
 
     return decorate if cls is None else decorate(cls)
 
 
-def _check(cls: type, determinism: Determinism) -> None:
+def _check(cls: type, determinism: Determinism) -> str:
     methods = method_flags(cls)
     check_names(cls, methods)
     check_methods(cls, methods)
-    check(cls, methods, determinism)
+    return check(cls, methods, determinism)
 
 
 def upgrade(
@@ -657,11 +677,11 @@ def upgrade(
     results than their callers got. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
-    chosen = {}
+    chosen, copying = {}, _NO_COPYING
     if isinstance(decorated, ReplicatedClass):
-        cls, chosen = decorated._cls, decorated.chosen
+        cls, chosen, copying = decorated._cls, decorated.chosen, decorated._copying
     elif isinstance(cls, type):
-        _check(cls, "refuse")
+        copying = _Copying(suspicion=_check(cls, "refuse"))
     classes = tuple(classes)
     if not all(isinstance(each, type) for each in (cls, *classes)) or not (migrate is None or callable(migrate)):
         raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
@@ -675,6 +695,7 @@ def upgrade(
     pickled = b"" if migrate is None else encode(migrate)
     object_id = handle.concoord_info().object_id
     command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
+    command = msgspec.structs.replace(command, **copying._asdict())
     if isinstance(handle, SpreadHandle):
         _upgrade_shards(handle, command)
     else:

@@ -5,14 +5,15 @@ this, and it shows only later, on another machine, as a divergence. So ``check``
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets, Ray, and strings that contain memory
-addresses. **Possible errors cause a warning** (``NondeterminismWarning``): the order of a set, the identity of a NaN,
+addresses. **Possible errors cause a warning** (``NondeterminismWarning``): ``id`` and ``hash``, the identity of a NaN,
 and changes of globals or of a library's settings. Printing and logging are allowed, since they change no state. So are
-the time and random numbers, which the executor takes from the log (``executor.sandbox``).
+the time and random numbers, which the executor takes from the log (``executor.sandbox``). The order of a set needs no
+warning either: a class that may depend on it, or on its process, is **suspected**, and begins replicated by state.
 
-A false alarm is worse than a miss, because replicas also detect divergence by comparing their states
-(``pickling.digest``). So the check resolves names (globals, imports, and attributes of modules, classes and ``self``),
-but hardly tracks the flow of data. It does not read ``@readonly`` methods, which run on one replica only, nor methods
-that run in the caller's process, nor installed packages other than the class's own.
+A false alarm is worse than a miss, because replicas also find differences by comparing their states. So the check
+resolves names (globals, imports, and attributes of modules, classes and ``self``), but hardly tracks the flow of data.
+It does not read ``@readonly`` methods, which run on one replica only, nor methods that run in the caller's process, nor
+installed packages other than the class's own.
 """
 
 from __future__ import annotations
@@ -68,15 +69,17 @@ class NondeterminismWarning(UserWarning):
     """A replicated method may behave differently on each replica."""
 
 
-def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
+def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> str:
     """Check that the methods of a class are deterministic. ``methods`` comes from ``runtime.methods.method_flags``.
+
+    Returns what the class is suspected of, for ``Create.suspicion``; empty if nothing.
 
     Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
     """
     if determinism not in ("refuse", "warn", "ignore"):
         raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
     if determinism == "ignore" or str(cls.__module__).startswith(_OURS):
-        return
+        return ""
     found = findings(cls, methods)
     sure = [finding for finding in found if finding.rule.is_sure]
     if sure and determinism == "refuse":
@@ -84,9 +87,11 @@ def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> No
         if all(finding.rule.can_run for finding in sure):
             told += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
         raise NotDeterministic(told)
-    for finding in found:
+    for finding in (each for each in found if each.rule is not _ORDER):
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))
+    suspects = (each for each in found if each.rule.is_sure or each.rule.may_differ)
+    return next((f"{each.method} {each.rule.why} ({each.file}:{each.line})" for each in suspects), "")
 
 
 class Rule(NamedTuple):
@@ -100,6 +105,8 @@ class Rule(NamedTuple):
     is_sure: bool = True
     #: Whether such code runs at all on a replica, so that ``determinism="warn"`` can be suggested.
     can_run: bool = True
+    #: Whether code that is not sure to differ may leave different states, which copies of the object can mend.
+    may_differ: bool = False
 
 
 _LATER = "use concoord.call_later(seconds, self.method), and let callers wait by @concoord.when or concoord.RateLimiter"
@@ -147,9 +154,9 @@ _RULES = (
         ray.actor.ActorClass: remote;
         concoord_ray.api.ensemble: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
-         "builtins: id", is_sure=False),
+         "builtins: id", is_sure=False, may_differ=True),
     Rule("takes a hash, which differs between replicas for strings, bytes and objects",
-         "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False),
+         "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False, may_differ=True),
 )
 _SHOWN = Rule("shows an address, which differs between replicas",
               "show a name or attributes, or give its class a __repr__")
@@ -165,8 +172,7 @@ _IDENTITY = Rule("compares a number or a string by its identity, which arguments
                  "write ==, or math.isnan(...) for a NaN", is_sure=False)
 _ALIAS = Rule("lets an object share its attributes with a dict, which a snapshot would turn into two copies",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
-_ORDER = Rule("depends on the order of a set, which differs between replicas",
-              "use sorted(...), or a dict for a set", is_sure=False)
+_ORDER = Rule("depends on the order of a set", "sort it", is_sure=False, may_differ=True)
 # fmt: on
 
 

@@ -331,7 +331,7 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
 
 
 def _divergences(reports: Mapping[actors.Key, MemberReport]) -> list[str]:
-    """Return a note for each subject in which the replicas have differed, as far as any of them remembers."""
+    """Return a note for each class that is replicated by state."""
     found = sorted(each for report in reports.values() for each in report.divergences)
     return list({each.subject: each.text for each in found}.values())
 

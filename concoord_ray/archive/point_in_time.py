@@ -124,6 +124,10 @@ class _Search:
         ends += (each.first_slot for each in later if segments and each.first_manifest == manifest.number + 1)
         for segment in segments:
             ends += (slot for slot, at_ns, _ in readings_in(segment) if slot >= stretch.first_slot and at_ns > wall_ns)
+        # The copies of the last slots before the cut follow a moment later (Rule R28), perhaps in the next manifest.
+        after = self._find(manifest.number + 2) if segments and manifest.number + 2 <= self._last else None
+        if after is not None and after.kind is not ManifestKind.CLAIM and not after.follows_gap:
+            segments += after.segments(str(chain))
         return _Cut(manifest, segments, min(ends))
 
     def _is_early(self, manifest: Manifest) -> bool:

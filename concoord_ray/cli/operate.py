@@ -634,6 +634,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "arguments": info.given,
         "size_bytes": report.size_bytes,
         "fault": report.fault or None,
+        "replicated_by_state": report.replicated_by_state or None,
         "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
         "deadlocks": msgspec.to_builtins(report.deadlocks),
@@ -657,6 +658,8 @@ def report_as_text(report: ObjectReport) -> str:
             ("repr", report.text),
         )
     )
+    if report.replicated_by_state:
+        lines = [*lines, "", printable(report.replicated_by_state)]
     if (failure := report.timer_failure) is not None:
         at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
         heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"

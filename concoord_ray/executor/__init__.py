@@ -25,8 +25,9 @@ A method that is only slow is found by sampling the marker at each tick (``roles
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
 replica has passed, the leader makes way for that one (``replication.leadership_transfer``).
 
-**A method whose reply differs from the leader's** is found by the digests in the log (``state_machine.reply_digests``).
-The supervisor rolls back to that call, and goes on from step 3.
+**A method that leaves another state than the leader's** is found by the digests in the log (``state_machine.digests``),
+and mended by a copy of that state (``replication.divergence``). From then on such copies follow its calls
+(``replication.state_copies``).
 
 **Clocks and random numbers** are the same on every replica:
 

@@ -14,7 +14,7 @@ from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultRecord
-from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,
@@ -80,25 +80,29 @@ class RequestHandler:
             self._has_kept_garbage = True
             gc.freeze()
             gc.disable()
-        if job.values:
+        if job.values or job.plan.copies:
             until_s = time.monotonic() + _JOB_S
+            machine.copies.catch_up(job.plan)
             for value in job.values:
-                machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records)
-                if job.replied and (logged := job.replied.get(state.next_slot - 1)):
-                    machine.check_replies(logged)
-                if state.next_slot < end and time.monotonic() > until_s:
+                machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records, job.plan)
+                if machine.calls.applied.copy is not None or (state.next_slot < end and time.monotonic() > until_s):
                     break
             applied = machine.take_applied()
         MARKER.slot = OUTSIDE_LOG
-        if job.reads and state.next_slot == end:
+        held: tuple[int, ...] = ()
+        if job.reads and state.next_slot == end and not (applied and applied.differences):
             for MARKER.entry, reading in enumerate(job.reads):
                 MARKER.session = reading.entry.session
                 replies.append(machine.read(reading.entry, reading.since_slot))
+                if (unsettled := job.plan.unsettled) and not machine.copies.is_independent(
+                    command_of(reading.entry), unsettled
+                ):
+                    held += (MARKER.entry,)
         if job.keeps_garbage:
             gc.freeze()
             gc.enable()
         mark(0, "")
-        return Executed(applied, replies, names)
+        return Executed(applied, replies, names, held)
 
     def _names(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
         calls = self.machine.calls
@@ -128,7 +132,10 @@ class RequestHandler:
             for about_code in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
                 warnings.simplefilter("ignore", about_code)
             warnings.showwarning = note  # type: ignore[assignment]
-            data, faults = machine.save(machine.state.stop_sign, omitted)
+            state, own = machine.state, machine.state.last_copy
+            state.last_copy = own if request.last_copy is None else request.last_copy
+            data, faults = machine.save(state.stop_sign, omitted)
+            state.last_copy = own
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
         respond(Saved(machine.next_slot, omitted, faults, list(warned.values())))

@@ -6,7 +6,7 @@ items and labels, however they are stored (``array_digests``).
 
 They differ in which mistake is the worse one:
 
-- A ``Sampler`` must never find equal values different, since a repair or a quarantine would follow. So it leaves out
+- A ``Sampler`` must never find equal values different, since copies or a quarantine would follow. So it leaves out
   whatever it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget,
   which a ``ResultHasher`` has not.
 - ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
@@ -41,6 +41,7 @@ from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.code_versions import goes_by_value, name_of
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.limits import is_out_of_memory, or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
@@ -176,7 +177,8 @@ class Sampler(_ContentWalk):
         sample, self._looks_at_ends = self.tokens, True
         self._walk(instance, budget)
         self._looks_at_ends = False
-        return _hash(sample + self.tokens)
+        self.tokens[:0] = sample
+        return _hash(self.tokens)
 
     def _walk(self, value: Any, budget: int) -> int:
         self.tokens, self._open = [], {}
@@ -207,6 +209,8 @@ class Sampler(_ContentWalk):
 
     @override
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
+        if type(value) is CallContext:  # It leads to the whole state machine, which a snapshot only refers to.
+            return [value.session, value.seq]
         return or_nothing(self.contents, value, kind) if budget else []
 
     @override
@@ -235,7 +239,7 @@ class Sampler(_ContentWalk):
 class ResultHasher(Sampler):
     """Hashes all of a result. The hash goes into the log, and may be compared years later with other libraries.
 
-    An object is quarantined if equal results get different hashes. So neither the order of a dict counts, nor the
+    An object is suspect if equal results get different hashes. So neither the order of a dict counts, nor the
     module of a class, nor the private attributes of a library's object, which are often caches.
 
     A result is read as a tree that ends at ``_RESULT_DEPTH``, so cycles and shared parts make no difference. Each part

@@ -52,10 +52,7 @@ Snapshots:
   that group.
 - R15. Followers take the regular snapshots. The leader takes them too while it has fewer than two followers.
   With ``storage=`` it always takes a few, because each replica's disk must restore the ensemble by itself.
-- R16. Replicas compare digests of values, not of pickles, which may differ for equal values. A second after a call to
-  an object of a user's class, the leader proposes a slot at which they compare that object. A follower that differs
-  from the leader restores the leader's snapshot, because that state has given the answers, and the status gets a note.
-  A difference of states alone quarantines nothing.
+- R16. Replicas compare digests of values, not of pickles, which may differ for equal values.
 
 Waiting calls:
 
@@ -85,8 +82,27 @@ Faults of user code:
 - R24. The log may be replayed with other versions of libraries than it first ran with. So batches record which earlier
   calls raised on the leader, and a call that raises only in a replay is a fault. To keep replays short, snapshots also
   become due by age, and an orderly stop leaves a snapshot with nothing to replay.
-- R25. The leader puts digests of its replies into its next batch, or into one of their own if no call follows. Every
-  execution of a slot is checked against them, and a reply that differs is a fault of its object. So the replica takes
-  the snapshot of one that has passed the slot (Rule R21), or else the object is quarantined with its calls kept (Rule
-  R22). If a leader dies before it has logged its last digests, the next one logs its own for those slots.
+
+Calls that cannot be repeated:
+
+- R25. The leader puts digests of its replies into its next batch, or into one of their own if no call follows. Soon
+  after user code has run, it proposes a slot at which all replicas digest the objects' states, and logs those digests
+  too. Every execution of a slot is checked against them. If a leader dies first, the next one logs its own.
+- R26. Another reply with the same state is no fault, and only has the object compared more closely. A follower with
+  another state goes on executing, and tells the leader. The leader then proposes a slot whose copy *mends* the object.
+  From that slot on, the version of the class is replicated by state (``tables.by_state`` says after which methods).
+- R27. A replica with a difference that is not mended takes no snapshot, answers no call, and makes way for a replica
+  that has none. If there is no such replica, its state becomes the ensemble's, unless the object has also replied
+  otherwise. All objects that so contradict their callers are quarantined in one slot, with their calls kept (Rule R22).
+- R28. Every replica executes every slot. If code has run that is replicated by state, the leader then logs a *copy* of
+  what the slot has left of those groups, with the slot's answers. Every other execution of the slot takes that copy
+  before it goes on, also in a restart or a restore.
+- R29. Until its copy is decided, a state is *unsettled*. No reply that may depend on it is sent, and no standby or
+  snapshot of it is kept. A leader goes on executing meanwhile, and answers the calls of other objects, unless these
+  have drawn fencing tokens since.
+- R30. Each copy names the one before it, and of several that name the same, the first in the log counts. So if a leader
+  dies before its copy is decided, the next leader's execution counts, and nobody was told of the first. A replica that
+  has built on a copy which does not count rolls back. Where a log ends for good, the last execution counts.
+- R31. Large copies are paced to a fixed number of bytes a second. The calls of such an object wait at the leader and
+  share the next slot, and its timers are postponed.
 """

@@ -72,10 +72,12 @@ class FaultKind(IntEnum):
     REPLAY = 5
     #: A hook of a primitive, such as the one for an ended session. Hooks stop running only if the group is frozen.
     HOOK = 6
-    #: A method that has run to its end, but has replied otherwise than on the leader (Rule R25).
+    #: A method that has run to its end, but has left another reply and another state than on the leader (Rule R27).
     REPLY = 7
     #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
     CACHE = 8
+    #: Methods that have left another state than on the leader. That quarantines nothing: see ``Batch.mends``.
+    STATE = 9
 
 
 class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
@@ -121,14 +123,33 @@ class Quarantine(msgspec.Struct, frozen=True):
         return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
 
 
-class ReplyDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The digests of the replies in one slot (Rule R25)."""
+class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The digests of the replies in one slot, and of the states that were compared after it (Rule R25)."""
 
     slot: int
     #: One digest of all replies of an object, by its id.
     by_object: dict[int, int]
     #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
     versions: dict[int, dict[str, str]]
+    #: By object id: the budget with which its state was sampled, and the digest. Id 0 has sessions, tokens and time.
+    states: dict[int, tuple[int, bytes]] = {}
+
+
+class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a slot has left of the groups that are replicated by state (Rule R28), or a piece of that."""
+
+    slot: int
+    #: The checksum of the copy on which its maker had built, and its own (Rule R30).
+    previous: bytes
+    checksum: bytes
+    #: The ids of the copied objects.
+    objects: tuple[int, ...]
+    #: For each other object that has drawn fencing tokens in the slot: the counter before each draw.
+    tokens: dict[int, list[int]]
+    size_bytes: int
+    #: Only ``state_machine.state_copies`` reads this. A piece has the part from ``offset`` on.
+    data: bytes
+    offset: int = 0
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -155,14 +176,21 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     rules_version: int = RULES_0_1
     #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
     entropy: bytes = b""
-    #: Whether the replicas compare their states after this slot (Rule R16). The leader decides it, so that even
+    #: Whether the replicas compare their states after this slot (Rule R25). The leader decides it, so that even
     #: replicas that have diverged report on the same slot.
     compares: bool = False
-    #: The leader's digests of its replies in earlier slots, in order.
-    replied: tuple[ReplyDigests, ...] = ()
+    #: The leader's digests of earlier slots, in order.
+    digests: tuple[SlotDigests, ...] = ()
     #: Deadlines after this time are left to later slots, even if they are due, so that a burst of them does not hold up
     #: other calls. None leaves none. The leader decides it, so that no object's timers depend on those of the others.
     horizon_ns: int | None = None
+    #: The objects to compare closely after this slot, because a replica has given another reply for them.
+    examines: tuple[int, ...] = ()
+    #: The differences of states that a copy of this slot is to mend (Rule R26).
+    mends: tuple[FaultRecord, ...] = ()
+    #: Copies of earlier slots, or pieces of them. All copies of slots below ``copied_below`` were decided before.
+    copies: tuple[StateCopy, ...] = ()
+    copied_below: int = 0
 
 
 class MethodFlag(IntFlag):
@@ -381,6 +409,9 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     ends_with: str | None = None
     #: Whether the ensemble has no archive, so that the processes of all other clusters are known to have ended.
     is_only_cluster: bool = False
+    #: Whether the class asks to be replicated by state; and what the decorator suspects it of, if anything.
+    by_state: bool = False
+    suspicion: str = ""
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -393,7 +424,7 @@ class LinkShards(_Command, frozen=True, array_like=True, tag=43):
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     """Give an object another class; see ``tables.upgrade``. The result is its ``ObjectInfo``.
 
-    ``class_name``, ``cls``, ``methods`` and ``about`` are as in ``Create``.
+    ``class_name``, ``cls``, ``methods``, ``about``, ``by_state`` and ``suspicion`` are as in ``Create``.
     """
 
     object_id: int
@@ -414,6 +445,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     upgrade_id: bytes = b""
     #: For the leader's log, as in the other commands that ``state_machine.audit`` knows.
     site: CallSite | None = None
+    by_state: bool = False
+    suspicion: str = ""
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):

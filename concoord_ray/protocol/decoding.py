@@ -65,6 +65,14 @@ def decode_large_command(encoded: bytes) -> Command:
     return Call(*astuple(command)) if type(command) is _CallView else command
 
 
+def command_of(entry: Entry) -> Command | None:
+    """Decode an entry's command as the state machine does. Return None if that refuses it."""
+    try:
+        return (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
+    except (ValueError, RecursionError):  # ValueError: also msgspec's errors and broken UTF-8.
+        return None
+
+
 def decode_outline(value: bytes) -> Batch:
     """Decode a slot's value, but leave its entries encoded."""
     return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_outline(value)

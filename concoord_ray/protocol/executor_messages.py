@@ -6,9 +6,10 @@ from typing import Union
 
 import msgspec
 
-from concoord_ray.protocol.commands import FaultRecord, Reading, ReplyDigests
+from concoord_ray.protocol.commands import FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.state_copies import CopyPlan
 
 #: Size of one read from the socket; larger ones make malloc map memory each time.
 READ_BYTES = 64 << 10
@@ -29,10 +30,10 @@ class Execute(_JobMessage, tag=1):
     #: Whether to exempt all objects that exist at the end of this job from garbage collection, for good. It is set
     #: after a finalizer has crashed or hung during a collection.
     keeps_garbage: bool = False
-    #: The leader's digests of the replies in these slots, by slot, as far as later slots have brought them already.
-    replied: dict[int, ReplyDigests] = {}
     #: The object ids and sessions that the slow log has seen since the last job, and wants described.
     sampled: list[tuple[int, int]] = []
+    #: The job ends early after a slot of which the executor has to make a copy.
+    plan: CopyPlan = msgspec.field(default_factory=CopyPlan)
 
 
 class Executed(_JobMessage, tag=2):
@@ -43,6 +44,8 @@ class Executed(_JobMessage, tag=2):
     replies: list[Reply | None]
     #: For ``Execute.sampled``: the descriptions of the objects by id, and of the sessions by number, if they exist.
     names: tuple[dict[int, str], dict[int, str]] | None = None
+    #: The indexes of the reads that have seen an unsettled object (Rule R29).
+    held_reads: tuple[int, ...] = ()
 
 
 class Fork(_JobMessage, tag=3):
@@ -82,6 +85,8 @@ class Save(_JobMessage, tag=7):
     earlier: list[FaultRecord]
     #: Whether the process was forked for this snapshot. Otherwise calls wait for it.
     is_fork: bool = True
+    #: If the state has copies that are not decided: the checksum of the last one that is.
+    last_copy: bytes | None = None
 
 
 class Saved(_JobMessage, tag=8):

@@ -8,43 +8,23 @@ from concoord_ray.errors import (
     FrameTooLarge,
 )
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.commands import FaultRecord, Quarantine, ReplyDigests
+from concoord_ray.protocol.commands import FaultRecord, Quarantine, SlotDigests, StateCopy
 from concoord_ray.protocol.messages import Reply
 
 
-class ObjectDigest(msgspec.Struct, frozen=True, array_like=True):
-    """The digest of one object's state."""
-
-    object_id: int
-    class_name: str
-    digest: bytes
-    name: str | None = None
-    #: The suspects if the digests differ: the methods that have run since the last report, and the reads that have
-    #: run on this replica.
-    ran: tuple[str, ...] = ()
-    reads: tuple[str, ...] = ()
-
-
-class DigestReport(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
-    """One replica's digests of the state with all slots below ``slot``, sent to the leader."""
+class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
+    """Follower to leader: with all slots below ``slot``, I differ from your digests in the log (Rule R26)."""
 
     slot: int
-    objects: tuple[ObjectDigest, ...]
-    #: Digest of everything else: sessions, fencing tokens, time.
-    rest: bytes
-
-
-class Reinstall(msgspec.Struct, frozen=True, array_like=True, tag=16, tag_field="type"):
-    """Leader to follower: your state at ``slot`` is not mine. Restore a snapshot of mine."""
-
-    slot: int
+    #: A fault of the kind ``STATE`` for each object whose state differs; and the objects that have replied otherwise.
+    states: tuple[FaultRecord, ...]
+    replies: tuple[int, ...]
 
 
 class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type", order=True):
-    """To all replicas: the replicas differed at ``slot``. Keep ``text`` for the status, which so outlives a leader."""
+    """A note for the status on the class ``subject``, which is replicated by state since ``slot``."""
 
     slot: int
-    #: The class or method concerned. There is one note for each subject.
     subject: str
     text: str
 
@@ -85,8 +65,6 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     size: Size | None = None
     #: The slot of the last ``Resize``, -1 if there was none.
     resized_slot: int = -1
-    #: This replica's digests for the divergence checks among these slots.
-    digests: list[DigestReport] = []
     #: Sessions opened or given a new lease, as (id, lease in ns), and sessions ended.
     opened: list[tuple[int, int]] = []
     ended: list[int] = []
@@ -118,15 +96,32 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     wall_ns: int = 0
     #: The ensemble time at which the replicas should compare their states; None if no user's object waits for that.
     compare_at_ns: int | None = None
-    #: This replica's digests of the replies in these slots, and the first slot whose digests are not in the log yet.
-    replied: list[ReplyDigests] = []
+    #: The first slot whose states wait for that comparison, and the time that the last close one has earned as a pause.
+    uncompared_slot: int = 0
+    examined_s: float = 0.0
+    #: This replica's digests of these slots, and the first slot whose digests are not in the log yet.
+    digests: list[SlotDigests] = []
     unchecked_slot: int = 0
-    #: One fault for each slot and object whose replies are not those in the log (Rule R25).
-    differing: list[FaultRecord] = []
     #: For the next ``Batch.horizon_ns``.
     horizon_ns: int | None = None
     #: For the leader's log: the session and seq of each deletion, upgrade and the like, and who has done what.
     audited: list[tuple[int, int, str]] = []
+    #: The objects that have just been found to have replied otherwise than the leader's.
+    other_replies: tuple[int, ...] = ()
+    #: All differences from the leader's states that are not mended yet: see ``state_machine.digests.differences``.
+    differences: tuple[FaultRecord, ...] = ()
+    #: The slot after one at which sessions, tokens or time have differed from the leader's; else 0.
+    rest_differs_at: int = 0
+    #: The copy that the executor has made of the last slot, and the checksum of the last one that its state has.
+    copy: StateCopy | None = None
+    last_copy: bytes = b""
+    #: The replies that must wait until all copies so far are decided, and further objects that depend on those.
+    held: tuple[Reply, ...] = ()
+    unsettled: tuple[int, ...] = ()
+    #: The size of each large copy, by the id that calls of its objects name.
+    large_copies: tuple[tuple[int, int], ...] = ()
+    #: The notes on all classes that are replicated by state; None if they have not changed.
+    notes: tuple[Divergence, ...] | None = None
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

@@ -227,6 +227,8 @@ class ObjectReport:
     timer_failure: TimerFailure | None = None
     #: The deadlocks that the object is part of.
     deadlocks: tuple[Deadlock, ...] = ()
+    #: If the log carries the object's state: after which calls, why, and at what cost. Otherwise empty.
+    replicated_by_state: str = ""
 
     @property
     def version(self) -> int:

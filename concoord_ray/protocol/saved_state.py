@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.commands import Batch, FaultRecord, ReplyDigests, encode_message
+from concoord_ray.protocol.commands import Batch, FaultRecord, SlotDigests, StateCopy, encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import header
@@ -83,23 +83,26 @@ class SavedState(msgspec.Struct, frozen=True):
 
         A dropped slot may carry a fault record that blames a call in a slot that stays. Such fault records are appended
         in one extra slot, because the calls that they blame never took effect (Rule R21). That slot also gets the
-        digests of the replies in the slots that stay (Rule R25).
+        digests and the copies of the slots that stay (Rules R25, R28).
         """
         first_slot = self.first_slot
         values = self.values[: max(0, slot - first_slot)]
         end = first_slot + len(values)
         dropped = list(map(decode_outline, self.values[len(values) :]))
-        replied = tuple(each for batch in dropped for each in batch.replied if each.slot < end)
+        digests = tuple(each for batch in dropped for each in batch.digests if each.slot < end)
+        copies = tuple(each for batch in dropped for each in batch.copies if each.slot < end)
         fault_records = tuple(
             replace(each, answered_below=min(each.answered_below, end)) if each.slot >= first_slot else each
             for batch in dropped
             for each in batch.fault_records
             if each.slot < end
         )
-        added = (value_with(fault_records, replied),) if fault_records or replied else ()
+        added = (value_with(fault_records, digests, copies),) if fault_records or digests or copies else ()
         return replace(self, values=(*values, *added))
 
 
-def value_with(fault_records: tuple[FaultRecord, ...], replied: tuple[ReplyDigests, ...] = ()) -> bytes:
-    """Return the value of a slot that carries fault records and digests of replies, and neither commands nor a time."""
-    return encode_message(Batch(0, 0, (), fault_records=fault_records, replied=replied))
+def value_with(
+    fault_records: tuple[FaultRecord, ...], digests: tuple[SlotDigests, ...] = (), copies: tuple[StateCopy, ...] = ()
+) -> bytes:
+    """Return the value of a slot that only tells of earlier slots, and has neither commands nor a time."""
+    return encode_message(Batch(0, 0, (), fault_records=fault_records, digests=digests, copies=copies))

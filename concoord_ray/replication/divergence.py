@@ -1,98 +1,105 @@
-"""Compare the followers' states with the leader's, and describe the differences for the status (Rule R16)."""
+"""Have the leader mend the differences that followers find (Rule R26).
+
+A follower learns from the digests in the log that it differs, and goes on executing. It tells the leader, again and
+again until a copy has mended its state. Another reply alone only asks for a closer look at the object, since a sample
+of a large state may have missed the difference.
+"""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
+from itertools import islice
+from typing import Any, cast
 
-from concoord_ray.paxos.messages import Member
-from concoord_ray.protocol.commands import FaultRecord
-from concoord_ray.protocol.executor_results import DigestReport, Divergence, ObjectDigest
+from concoord_ray.config import Config
+from concoord_ray.paxos.messages import Send
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.commands import FaultKind, FaultRecord
+from concoord_ray.protocol.executor_results import Applied, Differences, Divergence
 
-#: The most names listed in a message.
-_NAMED = 8
-#: The reports of this many slots are remembered, so that a slow replica's report can still be compared.
-REMEMBERED = 8
+logger = logging.getLogger(__name__)
 
-
-class Comparison:
-    """Collects the replicas' ``DigestReport`` messages on the leader, and compares them with the leader's own."""
-
-    def __init__(self, me: Member) -> None:
-        self._me = me
-        self._by_slot: dict[int, dict[Member, DigestReport]] = {}
-        self._void_to = 0
-
-    def begin_after(self, slot: int) -> None:
-        """Ignore reports up to this slot, because a fault record has since dealt with the states that they describe."""
-        self._void_to = max(self._void_to, slot)
-
-    def clear(self) -> None:
-        """Forget all reports, because another replica leads. If this one leads again, it gets those that still hold."""
-        self._by_slot = {}
-
-    def add(self, replica: Member, report: DigestReport) -> tuple[list[Member], list[Divergence]] | None:
-        """Add a report. Return the followers that it shows to differ from the leader, and notes; or None if none."""
-        if report.slot <= self._void_to:
-            return None
-        reports = self._by_slot.setdefault(report.slot, {})
-        reports[replica] = report
-        for old in sorted(self._by_slot)[:-REMEMBERED]:
-            del self._by_slot[old]
-        own = reports.get(self._me)
-        if own is None:
-            return None
-        wrong = [each for each in (reports if replica == self._me else [replica]) if _of(reports[each]) != _of(own)]
-        if not wrong:
-            return None
-        ids = {object_id for each in reports.values() for object_id, _ in _of(each) ^ _of(own)}
-        by_class: dict[str, list[ObjectDigest]] = {}
-        for digest in (digest for each in reports.values() for digest in each.objects if digest.object_id in ids):
-            by_class.setdefault(digest.class_name, []).append(digest)
-        return wrong, [_of_state(own.slot, name, found) for name, found in (by_class or {"": []}).items()]
+#: One report, and one batch, name at most this many objects to mend, and this many to examine.
+_MOST_MENDS = 1000
+_MOST_EXAMINED = 8
 
 
-def _of(report: DigestReport) -> set[tuple[int, bytes]]:
-    """Return a report's digests, each with the id of its object."""
-    return {(0, report.rest), *((each.object_id, each.digest) for each in report.objects)}
+class Mending:
+    """One replica's reports of its differences; and while it leads, those that it has yet to act on."""
 
+    def __init__(self, replica: Replica, config: Config) -> None:
+        #: This replica's ``Applied.differences``. The role sets them.
+        self.differences: tuple[FaultRecord, ...] = ()
+        #: The notes for the status.
+        self.notes: tuple[Divergence, ...] = ()
+        self._replica = replica
+        self._config = config
+        self._report_at_s = self._examine_at_s = 0.0
+        self._mends: dict[int, FaultRecord] = {}
+        self._examines: dict[int, None] = {}
+        #: The last slot that this replica has proposed to mend differences.
+        self._mended_slot = -2
 
-def _of_state(slot: int, class_name: str, found: list[ObjectDigest]) -> Divergence:
-    """Return the note on a class. ``found`` are all replicas' digests of its objects that differ."""
-    what = _listed(map(_named, found)) or "sessions, tokens or time"
-    text = (
-        f"The replicas have diverged at slot {slot} in the state of {what}. The followers take the state of the "
-        f"leader, which has answered the calls, so nothing is quarantined."
-    )
-    reads = _listed(f"{class_name}.{method}" for each in found for method in each.reads)
-    writes = _listed(f"{class_name}.{method}" for each in found for method in each.ran)
-    # Replicas on which no read has run show whether the other methods do the same everywhere.
-    unread = [(each.object_id, each.digest) for each in found if not each.reads]
-    n_objects = len({object_id for object_id, _ in unread})
-    if reads and len(set(unread)) == n_objects:
-        text += (
-            f" A @readonly method runs only on the leader, so it must change nothing, not even by a lookup in a "
-            f"defaultdict. Take that decorator from the one that does: {reads}."
-        )
-    if writes and not (reads and len(set(unread)) == n_objects < len(unread)):
-        text += f" One of these methods may not do the same on every replica: {writes}."
-    return Divergence(slot, class_name, text)
+    @property
+    def has_work(self) -> bool:
+        """Whether there is something to report or to propose, now or later."""
+        return bool(self.differences or self._mends or self._examines)
 
+    def executed(self, applied: Applied, now_s: float) -> None:
+        """Handle the executor's results, and report what has differed."""
+        if applied.notes is not None:
+            for note in applied.notes:
+                if note.slot == self._mended_slot + 1 and all(note.subject != each.subject for each in self.notes):
+                    logger.warning("%s", note.text)
+            self.notes = applied.notes
+        if applied.examined_s:
+            self._examine_at_s = now_s + applied.examined_s
+        if applied.other_replies or (self.differences and now_s >= self._report_at_s):
+            self._report(applied.other_replies, now_s)
 
-def of_replies(fault: FaultRecord) -> Divergence:
-    """Return the note on a replica that has replied otherwise than the leader, and has got another replica's state."""
-    text = (
-        f"The replicas have diverged: {fault}. The replica has taken the state of one that answered rightly; with none "
-        f"left, the object would be quarantined. Methods must do the same on every replica: sort what comes out of a "
-        f"set, pass what comes from the machine as arguments, and change nothing in a @readonly method."
-    )
-    return Divergence(fault.slot, fault.method, text)
+    def tick(self, now_s: float) -> None:
+        """Repeat the report, which may be lost or have come too soon."""
+        if not self._replica.is_leader:
+            self._mends, self._examines = {}, {}
+        if self.differences and now_s >= self._report_at_s:
+            self._report((), now_s)
 
+    def _report(self, replies: Iterable[int], now_s: float) -> None:
+        replica = self._replica
+        states = islice((each for each in self.differences if each.kind is FaultKind.STATE), _MOST_MENDS)
+        report = Differences(replica.truncation.applied_slot, tuple(states), tuple(islice(replies, _MOST_MENDS)))
+        if report.states:
+            self._report_at_s = now_s + self._config.heartbeat_interval_s / 2
+        if replica.is_leader:  # Its own differences are for ``QuarantineProposer`` to judge.
+            self._examines.update(dict.fromkeys(report.replies))
+        elif replica.election.leader is not None:
+            replica.outputs.send.append(Send((replica.election.leader,), cast("Any", report)))
 
-def _named(digest: ObjectDigest) -> str:
-    return f"object {digest.object_id} ({digest.class_name}{f' {digest.name!r}' if digest.name else ''})"
+    def receive(self, report: Differences) -> None:
+        """Handle a follower's report. Its states do not count if the follower has yet to take the last mending copy."""
+        if self._replica.is_leader and not self.differences:
+            self._examines.update(dict.fromkeys(report.replies))
+            if report.slot > self._mended_slot + 1:
+                self.mend(report.states)
 
+    def mend(self, faults: Iterable[FaultRecord]) -> None:
+        """Have the next batch ask for a copy of these objects."""
+        for fault in faults:
+            self._mends.setdefault(fault.objects[0], fault)
 
-def _listed(names: Iterable[str]) -> str:
-    texts = sorted(set(names))
-    more = len(texts) - _NAMED
-    return ", ".join(texts[:_NAMED]) + (f" and {more} more" if more > 0 else "")
+    def take_mends(self) -> tuple[FaultRecord, ...]:
+        """Return the ``Batch.mends`` of the leader's next slot."""
+        mends, self._mends = tuple(islice(self._mends.values(), _MOST_MENDS)), {}
+        if mends:
+            self._mended_slot = self._replica.leader.next_slot
+        return mends
+
+    def take_examines(self, now_s: float) -> tuple[int, ...]:
+        """Return the ``Batch.examines`` of the leader's next slot; none during the pause after the last."""
+        examines = tuple(islice(self._examines, _MOST_EXAMINED)) if now_s >= self._examine_at_s else ()
+        for object_id in examines:
+            del self._examines[object_id]
+        if examines:
+            self._examine_at_s = now_s + self._config.heartbeat_interval_s / 2
+        return examines

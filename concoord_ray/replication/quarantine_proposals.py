@@ -24,6 +24,7 @@ class QuarantineProposer:
         #: The fault at which this replica's executor waits, and since when.
         self.fault: FaultRecord | None = None
         self.fault_at_s = 0.0
+        self._differences: tuple[FaultRecord, ...] = ()
         self._replica = replica
         self._config = config
         #: This replica's last leadership, as epoch and ballot, and when it began.
@@ -33,8 +34,14 @@ class QuarantineProposer:
         #: Faults that stop no executor, such as those that snapshots find.
         self._reported: list[FaultRecord] = []
 
-    def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:
-        """Record the fault at which the executor waits, None if it does not."""
+    def stopped_at(self, fault: FaultRecord | None, now_s: float, differences: tuple[FaultRecord, ...] = ()) -> None:
+        """Record the fault at which the executor waits, None if it does not.
+
+        The earliest of the ``differences`` from the leader's states counts as such a fault, although the executor goes
+        on. So a replica that has any makes way for one that has none, and gives nobody its state (Rule R27).
+        """
+        self._differences = () if fault else differences
+        fault = fault or next(iter(differences), None)
         if fault is not self.fault:
             self.fault, self.fault_at_s, self._is_proposed = fault, now_s, False
             self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
@@ -69,15 +76,21 @@ class QuarantineProposer:
             self._reported.clear()
 
     def take_due(self, now_s: float) -> tuple[FaultRecord, ...]:
-        """Return the fault records to propose in the leader's next slot. Later calls do not return them again."""
+        """Return the fault records to propose in the leader's next slot. Later calls do not return them again.
+
+        The leader's own differences are due together, once it has executed all slots. If none contradicts a caller,
+        they are of the kind ``STATE``, which asks for a copy and not for a quarantine.
+        """
         leader = self._replica.leader
         # An adopted slot that is not decided yet may carry an earlier leader's fault record.
         if self._replica.learner.next_slot < leader.adopted_below:
             return ()
         due, self._reported = self._reported, []
-        if self.fault is not None and not self._is_proposed and self._has_waited(self.fault, now_s):
+        is_complete = not self._differences or self._replica.truncation.applied_slot >= leader.next_slot
+        if self.fault is not None and not self._is_proposed and is_complete and self._has_waited(self.fault, now_s):
             self._is_proposed = True
-            due.append(self.fault)
+            contradictions = [each for each in self._differences if each.kind is FaultKind.REPLY]
+            due += contradictions or self._differences or [self.fault]
         return tuple(map(self._complete, due))
 
     def _answered_below(self) -> int:
@@ -102,12 +115,13 @@ class QuarantineProposer:
         replica, below = self._replica, self._answered_below()
         if fault.slot == OUTSIDE_LOG:
             return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)
-        if fault.slot >= below:
+        if fault.slot >= below or fault.kind is FaultKind.STATE:
             return fault
+        if fault.kind is FaultKind.REPLY:
+            return replace(fault, answered_below=below, keeps_calls=True)
         later = [decode_outline(each.value) for each in replica.learner.page(fault.slot, replica.learner.log_bytes)]
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
             return fault
         has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
-        # Digests of replies show that too, even if no call has followed.
-        has_run |= fault.kind is FaultKind.REPLY or any(it.slot >= fault.slot for each in later for it in each.replied)
+        has_run |= any(it.slot >= fault.slot for each in later for it in each.digests)  # Even if no call has followed.
         return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate
 from math import floor, inf
+from typing import Any
 
 import msgspec
 
@@ -44,15 +45,16 @@ from concoord_ray.protocol.commands import (
     Batch,
     Entry,
     ExpireSession,
+    FaultKind,
     FaultRecord,
     Outcome,
     Quarantine,
     Reading,
     Refusal,
-    ReplyDigests,
+    SlotDigests,
     encode_message,
 )
-from concoord_ray.protocol.executor_results import Applied, DigestReport, Divergence, Reinstall, too_large
+from concoord_ray.protocol.executor_results import Applied, Differences, too_large
 from concoord_ray.protocol.fencing_tokens import token_floor
 from concoord_ray.protocol.messages import (
     Busy,
@@ -68,9 +70,10 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
 )
 from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
-from concoord_ray.protocol.saved_state import value_with
+from concoord_ray.replication.divergence import Mending
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.replication.snapshot_transfer import StateKeeping, StateMessage
+from concoord_ray.replication.state_copies import Copies, Pace
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32
@@ -81,7 +84,7 @@ _MAX_BATCH_COMMANDS = 4096
 _MAX_RAISED = 32
 _MAX_BATCH_BYTES = 4 << 20
 _MAX_BYTES_IN_FLIGHT = 16 << 20
-#: Digests of replies wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
+#: Digests wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
 _DIGESTS_WAIT_S = 0.005
 #: The size that is allowed for one object's digest in a batch.
 _DIGEST_BYTES = 128
@@ -110,6 +113,7 @@ class Backlog:
         self._taken_bytes = 0
         #: Proposed and not applied, as (slot, number of entries, size).
         self._proposed: deque[tuple[int, int, int]] = deque()
+        self.pace = Pace()
 
     def __len__(self) -> int:
         return self._taken
@@ -120,10 +124,17 @@ class Backlog:
 
     def take(self, entry: Entry, size_bytes: int) -> None:
         """Add an entry; ``size_bytes`` is its ``size_of``. The leader adds its own entries even to a full backlog."""
-        self.waiting.append(entry)
-        self._waiting_bytes += size_bytes
         self._taken += 1
         self._taken_bytes += size_bytes
+        if not (self.pace.large and self.pace.delays(entry)):
+            self.waiting.append(entry)
+            self._waiting_bytes += size_bytes
+
+    def end_delay(self, next_slot: int) -> None:
+        """Let the entries that ``pace`` has delayed be proposed, from this slot on."""
+        delayed, self.pace.busy_below = self.pace.take(), next_slot + 1
+        self.waiting += delayed
+        self._waiting_bytes += sum(map(size_of, delayed))
 
     def next_batch(self, slot: int) -> tuple[Entry, ...]:
         """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
@@ -159,6 +170,7 @@ class Backlog:
     def clear(self) -> None:
         """Forget everything, because another replica leads."""
         self.waiting.clear()
+        self.pace.take()
         self._proposed.clear()
         self._taken = self._taken_bytes = self._waiting_bytes = 0
 
@@ -346,7 +358,7 @@ _HEARD_HEARTBEATS = 5
 #: Disconnected clients are removed from the routes in bulk, once there are at most this many routes per such client.
 _ROUTES_PER_DISCONNECT = 100
 _CLIENT = Role.CLIENT
-_ABOUT_STATE = (SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, FaultRecord)
+_ABOUT_STATE = (SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord)
 
 
 #: A client or gateway, and a message for it.
@@ -379,8 +391,10 @@ class Service:
         self._entropy = entropy
         #: Messages for the role to send, in order.
         self.to_clients: list[ToClient] = []
-        #: Keeps this replica's state equal to the others'.
+        #: These keep this replica's state equal to the others'. The role replaces ``copies`` by its supervisor's.
         self.state = StateKeeping(replica, config)
+        self.mending = Mending(replica, config)
+        self.copies = Copies()
         self.stall = Stall(replica)
         self._slow_link = SlowLink(replica)
         #: The slow method that clients were last told of, and the earliest time to tell them of another.
@@ -414,7 +428,7 @@ class Service:
         #: leadership has proposed for it.
         self._compare_at_ns: int | None = None
         self._is_comparison_due = False
-        self._comparing_slot = -1
+        self._comparing_slot = self._uncompared_slot = -1
         self._ticked_at_s = now_s
         #: Every slot below this one is applied here.
         self.applied_slot = 0
@@ -422,10 +436,10 @@ class Service:
         self.last_token = self._checked_slot = 0
         self._least_token = token_floor(generation)
         self._raised: dict[tuple[int, int], None] = {}
-        #: This replica's digests of replies, by slot, until the log has the leader's. This leadership has proposed
-        #: those below ``_proposed_below``, and the others have waited since ``_replied_at_s``.
-        self.unchecked: dict[int, ReplyDigests] = {}
-        self._proposed_below, self._replied_at_s = 0, now_s
+        #: This replica's digests, by slot, until the log has the leader's. This leadership has proposed
+        #: those below ``_proposed_below``, and the others have waited since ``_digested_at_s``.
+        self.unchecked: dict[int, SlotDigests] = {}
+        self._proposed_below, self._digested_at_s = 0, now_s
         self._max_digests = (config.max_frame_bytes - config.max_payload_bytes) // _DIGEST_BYTES
         self.quarantined: tuple[Quarantine, ...] = ()
         #: For ``HandingOver``: when this run was last known to be on its way to a release. The role sets it.
@@ -433,7 +447,9 @@ class Service:
 
     def wants_flush(self) -> bool:
         """Return whether ``flush`` has work to do: commands to propose, or reads that can go to their next stage."""
-        if self._backlog.waiting and self._has_window():
+        if (self._backlog.waiting and self._has_window()) or (self.copies.has_unproposed and self._may_log_copy()):
+            return True
+        if self._backlog.pace.waiting and self._may_end_delay(self._ticked_at_s):
             return True
         if not self.readings.unanswered:
             return False
@@ -473,7 +489,21 @@ class Service:
         return needed_slot > self._stamped_slot and self._may_stamp() and not self._log_is_full()
 
     def _may_stamp(self) -> bool:
+        """Return whether a slot may be proposed. With differences of its own, a leader first has to deal with those."""
+        return self._may_propose() and not self.mending.differences
+
+    def _may_propose(self) -> bool:
         return self.replica.leader.has_window(self._config.max_slots_in_flight) and not self.replica.is_pausing
+
+    def _may_log_copy(self) -> bool:
+        """Return whether to propose the next pieces of copies. Large ones leave most of the window to calls."""
+        leader, first = self.replica.leader, self.copies.first_own
+        has_room = first is not None and (first.size_bytes <= self._config.copy_piece_bytes or leader.has_window(2))
+        return has_room and self._may_stamp() and self.replica.learner.next_slot >= leader.adopted_below
+
+    def _may_end_delay(self, now_s: float) -> bool:
+        backlog = self._backlog
+        return backlog.pace.is_open(self.applied_slot, now_s) and self._has_window() and not self.replica.is_ending
 
     @property
     def n_sessions(self) -> int:
@@ -497,8 +527,11 @@ class Service:
 
     @property
     def checked_slot(self) -> int:
-        """The replies of all slots below this one are checked against the log, or there is no leader to wait for."""
-        return self.applied_slot if self._leadership[1] is None else min(self.unchecked, default=self.applied_slot)
+        """All slots below this one are known to have left the leader's state, or there is no leader to wait for."""
+        if self._leadership[1] is None:
+            return self.applied_slot
+        uncompared: tuple[int, ...] = () if self._compare_at_ns is None else (self._uncompared_slot,)
+        return min((self.applied_slot, *self.unchecked, *uncompared, *(each.slot for each in self.mending.differences)))
 
     def age_s(self, stamp_ns: int, now_s: float) -> float:
         """Return the seconds that have passed since the leader gave a batch the timestamp ``stamp_ns``."""
@@ -517,6 +550,7 @@ class Service:
     def is_at_rest(self, now_s: float) -> bool:
         """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
         has_work = self._backlog.waiting or self.readings.unanswered or self.unchecked or self.state.has_work
+        has_work = has_work or self.mending.has_work or self._backlog.pace.waiting or self._compare_at_ns is not None
         return not has_work and self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
 
     def rest_s(self, now_s: float) -> float:
@@ -529,7 +563,7 @@ class Service:
 
     def end(self, now_s: float) -> None:
         """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
-        self.log_replies(now_s)
+        self.log_digests(now_s)
         self.replica.end(now_s)
         self._notice_leadership(now_s)
 
@@ -551,7 +585,7 @@ class Service:
 
     # Events.
 
-    def receive_peer(self, source: Member, message: Message | StateMessage, now_s: float) -> None:
+    def receive_peer(self, source: Member, message: Message | StateMessage | Differences, now_s: float) -> None:
         """Handle a message from an acceptor or another replica."""
         if type(message) is P2b or type(message) is Pong:
             self.replica.receive(source, message, now_s)
@@ -560,6 +594,8 @@ class Service:
                 return
         elif isinstance(message, _ABOUT_STATE):
             self.state.receive(source, message, now_s)
+        elif isinstance(message, Differences):
+            self.mending.receive(message)
         else:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
@@ -612,17 +648,18 @@ class Service:
             self.readings.applied(applied.next_slot)
         self._next_deadline_ns, self._compare_at_ns = applied.next_deadline_ns, applied.compare_at_ns
         self._horizon_ns = applied.horizon_ns
+        self._uncompared_slot = applied.uncompared_slot
         self._backlog.applied(applied.next_slot)
         self._overfull, self.last_token = applied.crowded, applied.last_token
         while self.unchecked and (slot := next(iter(self.unchecked))) < applied.unchecked_slot:
             del self.unchecked[slot]
-        for digests in applied.replied:
+        for digests in applied.digests:
             if digests.slot >= applied.unchecked_slot:
                 self.unchecked[digests.slot] = digests
-                self._replied_at_s = min(self._replied_at_s, now_s)
+                self._digested_at_s = min(self._digested_at_s, now_s)
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
-        if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0:
+        if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0 or applied.held:
             self._raised, self._checked_slot = {}, applied.next_slot
         if applied.size is not None:
             self.replica.membership.resize(applied.size, applied.resized_slot)
@@ -630,17 +667,22 @@ class Service:
             self.quarantined = applied.quarantined
         if applied.fault_records:
             self.state.obeyed(applied.fault_records, applied.next_slot, is_late=applied.is_late, now_s=now_s)
-        if applied.opened or applied.ended or applied.digests:
+        if applied.opened or applied.ended:
             for session, ttl_ns in applied.opened:
                 self._leases[session] = _Lease(ttl_ns / 1e9, now_s + ttl_ns / 1e9)
                 self._leases_hold_until_s = min(self._leases_hold_until_s, now_s + ttl_ns / 1e9)
             for session in applied.ended:
                 self._leases.pop(session, None)
-            for report in applied.digests:
-                self.state.reached(report, now_s)
+        self.mending.executed(applied, now_s)
+        if applied.rest_differs_at and not self.state.differs_at:  # A later slot would restart the transfer.
+            self.state.differs_at = applied.rest_differs_at
+        if applied.large_copies:
+            self._backlog.pace.copied(applied.large_copies, now_s, leads=self.replica.is_leader)
         if not self.replica.leader.is_leading:  # Before the replies: a leader that is out of step must send none.
             self._notice_leadership(now_s)
-        for reply in applied.replies:
+        # Calls in adopted slots are proposed again, and so answered once the differences are dealt with.
+        is_doubtful = applied.differences and applied.next_slot <= self.replica.leader.adopted_below
+        for reply in () if is_doubtful else applied.replies:
             self.answer(reply)
 
     def answer(self, reply: Reply | Reading) -> None:
@@ -670,24 +712,29 @@ class Service:
         self.replica.time_ns = self.now_ns(now_s)
         self.replica.tick(now_s)
         self.state.tick(now_s)
+        self.mending.tick(now_s)
+        self._backlog.pace.tick(now_s)
         self.stall.tick(now_s)
         self._slow_link.tick(now_s)
         self._notice_leadership(now_s)
         is_time = self._compare_at_ns is not None and self._compare_at_ns <= self.now_ns(now_s)
         self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
-        if now_s - self._replied_at_s >= _DIGESTS_WAIT_S and self._may_stamp():
-            self.log_replies(now_s)
+        if now_s - self._digested_at_s >= _DIGESTS_WAIT_S and self._may_stamp():
+            self.log_digests(now_s)
         if self._leadership[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
 
     def flush(self, now_s: float, wall_ns: int) -> None:
         """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
         leader = self.replica.leader
+        while self.copies.has_unproposed and self._may_log_copy():
+            self._propose((), now_s, wall_ns, copies=self.copies.take_pieces(self._config.copy_piece_bytes))
         if not leader.is_leading or self.replica.is_ending:
             return
-        if self._is_comparison_due and self._may_stamp():
-            self._propose((), now_s, wall_ns, compares=True)
-            self._is_comparison_due, self._comparing_slot = False, self._stamped_slot
+        if self._is_comparison_due or self.mending.has_work:
+            self._propose_comparison(now_s, wall_ns)
+        if self._backlog.pace.waiting and self._may_end_delay(now_s):
+            self._backlog.end_delay(leader.next_slot)
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
@@ -700,31 +747,44 @@ class Service:
                 self._propose((), now_s, wall_ns)
             self.readings.advance(now_s)
 
+    def _propose_comparison(self, now_s: float, wall_ns: int) -> None:
+        """Propose a slot that compares states, examines objects or mends differences, if any of that is due."""
+        mends = self.mending.take_mends() if self._may_propose() else ()
+        examines = self.mending.take_examines(now_s) if self._may_stamp() else ()
+        compares = bool(mends) or (self._is_comparison_due and self._may_stamp())
+        if compares or examines:
+            self._propose((), now_s, wall_ns, compares=compares, examines=examines, mends=mends)
+        if compares:
+            self._is_comparison_due, self._comparing_slot = False, self._stamped_slot
+
     def propose_fault_records(self, now_s: float, wall_ns: int) -> None:
         """Propose the fault records that are due, even if the backlog or the log is full. Call it after ``tick``."""
-        if self.replica.is_leader and self._may_stamp() and (fault_records := self.state.fault_records.take_due(now_s)):
-            self._propose((), now_s, wall_ns, fault_records)
+        due = self.state.fault_records.take_due(now_s) if self._may_propose() else ()
+        self.mending.mend(each for each in due if each.kind is FaultKind.STATE)
+        if fault_records := tuple(each for each in due if each.kind is not FaultKind.STATE):
+            self._propose((), now_s, wall_ns, fault_records=fault_records)
 
-    def log_replies(self, now_s: float) -> None:
-        """If this replica leads, propose the digests of its replies that no batch has taken yet (Rule R25)."""
-        while self.replica.leader.may_propose and (replied := self._take_replied(is_alone=True)):
-            self.replica.propose(value_with((), replied), now_s)
+    def log_digests(self, now_s: float) -> None:
+        """If this replica leads, propose its digests that no batch has taken yet (Rule R25)."""
+        while self.replica.leader.may_propose and (digests := self._take_digests(is_alone=True)):
+            batch = Batch(0, 0, (), digests=digests, copied_below=self.copies.decided_below)
+            self.replica.propose(encode_message(batch), now_s)
 
-    def _take_replied(self, *, is_alone: bool = False) -> tuple[ReplyDigests, ...]:
+    def _take_digests(self, *, is_alone: bool = False) -> tuple[SlotDigests, ...]:
         """Return the digests to propose next: as many as fit into a frame beside the entries, or one slot's alone."""
         if self.applied_slot < self.replica.leader.adopted_below:  # An adopted slot may have the last leader's.
             return ()
-        taken: list[ReplyDigests] = []
+        taken: list[SlotDigests] = []
         room = self._max_digests
         for slot in sorted(self.unchecked):
             if slot >= self._proposed_below:
-                room -= len(self.unchecked[slot].by_object)
+                room -= len(self.unchecked[slot].by_object) + len(self.unchecked[slot].states)
                 if room < 0 and (taken or not is_alone):
                     break
                 taken.append(self.unchecked[slot])
                 self._proposed_below = slot + 1
         else:
-            self._replied_at_s = inf
+            self._digested_at_s = inf
         return tuple(taken)
 
     def _is_connected(self, now_s: float) -> bool:
@@ -779,22 +839,27 @@ class Service:
         refusal = Refusal(type(error).__name__, str(error))
         return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
 
-    def _propose(
-        self,
-        entries: tuple[Entry, ...],
-        now_s: float,
-        wall_ns: int,
-        fault_records: tuple[FaultRecord, ...] = (),
-        compares: bool = False,
-    ) -> None:
+    def _propose(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, **more: Any) -> None:
+        """Propose a stamped batch. ``more`` are further fields of it."""
         stamp_ns, horizon_ns = self.now_ns(now_s), self._horizon_ns
         self._handled_ns = stamp_ns if horizon_ns is None else min(stamp_ns, horizon_ns)
         applied, raised = self.applied_slot, tuple(self._raised)
-        outcomes = max(self.last_token, self._least_token), applied - self._checked_slot, raised
-        rules = RULES_VERSION, self._entropy(ENTROPY_BYTES), compares
-        head = stamp_ns, wall_ns, entries, b"", self._overfull, applied, fault_records
-        replied = self._take_replied() if self.unchecked else ()
-        batch = Batch(*head, *outcomes, *rules, replied=replied, horizon_ns=horizon_ns)
+        batch = Batch(
+            stamp_ns,
+            wall_ns,
+            entries,
+            crowded=self._overfull,
+            applied_below=applied,
+            last_token=max(self.last_token, self._least_token),
+            checked_slots=applied - self._checked_slot,
+            raised=raised,
+            rules_version=RULES_VERSION,
+            entropy=self._entropy(ENTROPY_BYTES),
+            digests=self._take_digests() if self.unchecked else (),
+            horizon_ns=horizon_ns,
+            copied_below=self.copies.decided_below,
+            **more,
+        )
         self._checked_slot = applied
         self._raised.clear()
         self._stamped_slot = self.replica.propose(encode_message(batch), now_s)
@@ -844,10 +909,11 @@ class Service:
         was_leader, self._leadership = self._leadership[0], leadership
         if serves and not was_leader:
             self._handled_ns = self._stamped_slot = self._comparing_slot = -1
-            self._checked_slot, self._proposed_below, self._replied_at_s = self.applied_slot, 0, now_s
+            self._checked_slot, self._proposed_below, self._digested_at_s = self.applied_slot, 0, now_s
             self._restart_leases(now_s)
             # The leases in a recovered state have length 0, so their sessions end before the first call.
             self._expire_leases(now_s)
+            self.copies.propose_anew()
         elif was_leader and not serves:
             self._routes.clear()
             self._backlog.clear()

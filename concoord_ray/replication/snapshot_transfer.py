@@ -1,4 +1,4 @@
-"""Snapshots between replicas and to disk, and repair of replicas whose state is wrong.
+"""Snapshots between replicas and to disk.
 
 A replica that needs slots which no other replica still has in its log pulls a snapshot, chunk by chunk. The receiver
 picks any replica that answers, and requests one chunk at a time. So a large snapshot never fills a connection that
@@ -10,32 +10,23 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Union
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import COPIES, NEVER, Learner, is_long
+from concoord_ray.paxos.log import COPIES, NEVER, Learner
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import FaultKind, FaultRecord
-from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.replication.catching_up import Lag
-from concoord_ray.replication.divergence import REMEMBERED, Comparison, of_replies
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 
 logger = logging.getLogger(__name__)
 
 #: A replica that is out of step (see ``StateKeeping``) does not try to lead for this many election timeouts.
 _OUT_OF_STEP_ELECTIONS = 3
-#: The pause after a repair of a follower's state doubles from the first of these to the second. An object may differ
-#: after every call, as one that stores an ``id()`` does, and each repair costs a snapshot of all objects.
-_REPAIR_PAUSE_S, _LONGEST_REPAIR_PAUSE_S = 1.0, 600.0
-#: Each repair of wrong replies within this time doubles the wait for the next, but only so often: the follower executes
-#: nothing meanwhile, and must not count as stalled.
-_RECENT_REPAIR_S, _MOST_DOUBLINGS = 60.0, 3
 #: Another replica is asked after this many retransmission intervals of silence.
 _PATIENCE = 20
 #: A replica that answers that it is taking a snapshot is waited for up to this many retransmission intervals.
@@ -69,7 +60,7 @@ _PAUSE_S_PER_BYTE = 2.0 / (1 << 20)
 #: One failed snapshot leads to this many fault records at most. The next snapshot follows at once, and finds the rest.
 _MOST_FAULT_RECORDS = 256
 
-StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, FaultRecord]
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord]
 
 
 class Snapshot(NamedTuple):
@@ -80,6 +71,8 @@ class Snapshot(NamedTuple):
     #: One for each group that could not be pickled, and is not quarantined yet. A snapshot with faults is only good for
     #: a backup or a recovery: other replicas may be able to pickle those groups.
     faults: Sequence[FaultRecord] = ()
+    #: False if the log may yet replace a part of this state (Rule R29). That too is only good for a recovery.
+    is_settled: bool = True
 
 
 def of_no_use(slot: int) -> SnapshotChunk:
@@ -389,11 +382,11 @@ class Trials:
 
 
 class StateKeeping:
-    """Keeps one replica's state equal to the others': by snapshots when it is behind, and by comparing digests.
+    """Gets one replica another's snapshot when it needs one, and sends its own to others.
 
-    A replica restores another replica's snapshot in two cases. If it needs slots that no log has any more, its log
-    continues from the snapshot. If its state differs from the leader's, it keeps its log, and executes the slots after
-    the leader's snapshot again. Meanwhile it goes on as usual, and may lead, since its replies are those in the log.
+    If a replica needs slots that no log has any more, its log continues from the snapshot. Otherwise it keeps its log,
+    and executes the slots after the snapshot again. It does so with the leader's snapshot if its sessions, tokens or
+    time differ from the leader's, which no copy of a group mends.
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
     fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a fault record
@@ -419,17 +412,8 @@ class StateKeeping:
         self._trial_is_due = self._is_asked_to_try = False
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
-        self._comparison = Comparison(replica.me)
-        #: This replica's latest reports, and the leader that has got them.
-        self._reports: deque[DigestReport] = deque(maxlen=REMEMBERED)
-        self._reported_to: Member | None = None
-        #: The latest differences between the replicas by their subjects, for the status.
-        self.divergences: dict[str, Divergence] = {}
-        #: The slot at which this follower's state has differed from the leader's (else 0), and when to repair it.
-        self._differs_at = 0
-        self._repair_at_s, self._repair_pause_s = 0.0, _REPAIR_PAUSE_S
-        #: When this follower has last taken another's state because it had replied otherwise.
-        self._repaired_at_s: deque[float] = deque(maxlen=_MOST_DOUBLINGS)
+        #: The slot at which this follower's sessions, tokens or time have differed from the leader's; else 0.
+        self.differs_at = 0
 
     @property
     def is_wrong(self) -> bool:
@@ -469,28 +453,13 @@ class StateKeeping:
         self._tried()
         self._send_all(self._source.none())
         for fault in faults[: _MOST_FAULT_RECORDS if self._replica.is_leader else 1]:
-            self.tell_leader(fault, now_s)
+            self._tell_leader(fault, now_s)
 
     def _tried(self) -> None:
         self._trial_is_due = self._is_asked_to_try = False
 
-    def reached(self, report: DigestReport, now_s: float) -> None:
-        """Send the executor's digests to the leader, which compares them."""
-        if not self.is_wrong:
-            self._reports.append(report)
-            self.tell_leader(report, now_s)
-
-    def _report_again(self, now_s: float) -> None:
-        """Send the latest digests to a new leader, since the last one may have died before it compared them."""
-        replica = self._replica
-        leader = replica.me if replica.is_leader else replica.election.leader
-        if leader != self._reported_to:
-            self._reported_to = leader
-            for report in list(self._reports):
-                self.tell_leader(report, now_s)
-
-    def tell_leader(self, message: DigestReport | FaultRecord, now_s: float) -> None:
-        """Send digests or a fault to the leader, if there is one."""
+    def _tell_leader(self, message: FaultRecord, now_s: float) -> None:
+        """Send a fault to the leader, if there is one."""
         replica = self._replica
         if replica.is_leader:
             self.receive(replica.me, message, now_s)
@@ -499,8 +468,6 @@ class StateKeeping:
 
     def obeyed(self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float) -> None:
         """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
-        self._comparison.begin_after(next_slot)
-        self._reports.clear()
         self.trials.retry()
         if is_late or any(each.source not in (None, self._replica.me) for each in fault_records):
             self._in_step_from, self._out_of_step_at_s = next_slot, now_s
@@ -520,27 +487,17 @@ class StateKeeping:
             self._send_all(asking)
             if snapshot is not None:
                 self.go_on_from(snapshot.data, now_s)
-        elif isinstance(message, DigestReport):
-            if self._replica.is_leader and (found := self._comparison.add(source, message)):
-                self._send_all([(member, Reinstall(message.slot)) for member in found[0]])
-                for divergence in found[1]:
-                    self._tell_of(divergence)
-        elif isinstance(message, Divergence):
-            self._remember(message)
-        elif isinstance(message, FaultRecord) and (source == self._replica.me or message.kind is FaultKind.CACHE):
+        elif source == self._replica.me or message.kind is FaultKind.CACHE:
             self.fault_records.report(message)
-        elif isinstance(message, FaultRecord):
-            # A follower's snapshot has failed, maybe only on its node. Try one here.
+        else:  # A follower's snapshot has failed, maybe only on its node. Try one here.
             self._is_asked_to_try = True
-        else:
-            self._differs_at = self._differs_at or message.slot  # A later slot would restart the transfer.
 
     def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
         """Restore a snapshot, unless this replica's own state is correct and more recent."""
         replica, header = self._replica, snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         is_optional = self._only_lags()
-        may_replace = self.is_wrong or self._stopped_slot() is not None or is_optional or self._needs_repair(now_s)
+        may_replace = self.is_wrong or self._stopped_slot() is not None or is_optional or self._needs_repair()
         self.lag.got_snapshot()
         if is_optional and header.gaps:  # The log still has what this snapshot lacks.
             return
@@ -550,14 +507,7 @@ class StateKeeping:
             self.install = ChunkedBytes.of(snapshot)
             self.trials.made(Snapshot(header.next_slot, self.install), now_s)
             self._tried()
-            self._reports.clear()
-            if self._differs_at:
-                self._repair_at_s = now_s + self._repair_pause_s
-                self._repair_pause_s = min(2 * self._repair_pause_s, _LONGEST_REPAIR_PAUSE_S)
-            if (fault := self.fault_records.fault) is not None and fault.kind is FaultKind.REPLY:
-                self._tell_of(of_replies(fault))
-                self._repaired_at_s.append(now_s)
-            self._differs_at = self._in_step_from = 0
+            self.differs_at = self._in_step_from = 0
             self.fault_records.stopped_at(None, now_s)
             replica.election.is_barred = False
 
@@ -568,35 +518,27 @@ class StateKeeping:
         self._source.tick(now_s)
         self._trial_is_due = self.trials.is_due(replica, now_s)
         self.fault_records.tick(now_s)
-        self._report_again(now_s)
         if replica.is_leader:
-            self._differs_at = 0
-        else:
-            self._comparison.clear()
+            self.differs_at = 0
         if replica.is_leader and self.fault_records.is_survived():
             replica.abdicate(now_s)
         if self._in_step_from:
             self._lead_if_alone(now_s)
-        is_stopped = self._stopped_slot() is not None and self._has_waited(now_s)
+        # The record of a fault, or the copy that mends a difference, normally arrives within an election timeout.
+        has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
+        is_stopped = self._stopped_slot() is not None and has_waited
         leader, sources = replica.election.leader, replica.peers
         if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
-            if not self._needs_repair(now_s):
+            if not self._needs_repair():
                 self._sink.stop()
                 return
             sources = tuple(peer for peer in sources if peer == leader)
         sources = tuple(sorted(sources, key=lambda peer: (peer == leader, peer.index)))
         self._send_all(self._sink.tick(self._above(), sources, now_s))
 
-    def _has_waited(self, now_s: float) -> bool:
-        """Return whether to pull a snapshot after a fault. Its record normally arrives in an election timeout."""
-        since_s = self.fault_records.fault_at_s
-        repairs = sum(since_s - each < _RECENT_REPAIR_S for each in self._repaired_at_s)
-        is_urgent = is_long(self._replica.learner.log_bytes, self._config)  # This replica holds up its truncation.
-        return now_s - since_s >= self._config.election_timeout_s * (1 if is_urgent else 2**repairs)
-
-    def _needs_repair(self, now_s: float) -> bool:
-        """Return whether this follower is to take the leader's state now."""
-        return self._differs_at > 0 and now_s >= self._repair_at_s and not self._replica.is_leader
+    def _needs_repair(self) -> bool:
+        """Return whether this follower is to take the leader's state."""
+        return self.differs_at > 0 and not self._replica.is_leader
 
     def _lead_if_alone(self, now_s: float) -> None:
         """Let this replica lead although its state contradicts a fault record, if there has been no leader for a while.
@@ -640,25 +582,9 @@ class StateKeeping:
         if self.is_wrong:
             return self._in_step_from - 1
         above = self.lag.skip_above if self._only_lags() else self._stopped_slot()
-        if above is None and self._differs_at and not self._replica.is_behind:
-            return self._differs_at - 1
+        if above is None and self.differs_at and not self._replica.is_behind:
+            return self.differs_at - 1
         return self._replica.learner.next_slot if above is None else above
-
-    def _tell_of(self, divergence: Divergence) -> None:
-        """Put a note into the log messages and into the status, unless there is one on its subject."""
-        if self._remember(divergence):
-            logger.warning("%s", divergence.text)
-            self._send_all([(peer, divergence) for peer in self._replica.peers])
-
-    def _remember(self, divergence: Divergence) -> bool:
-        """Keep a note if it is the first on its subject, or says more about the same slot. Return whether it does."""
-        known = self.divergences.get(divergence.subject)
-        if known is not None and (known.slot != divergence.slot or known == divergence):
-            return False
-        self.divergences[divergence.subject] = divergence
-        if len(self.divergences) > REMEMBERED:
-            del self.divergences[next(iter(self.divergences))]
-        return True
 
     def _send_all(self, messages: Sequence[tuple[Member, Any]]) -> None:
         self._replica.outputs.send.extend(Send((to,), message) for to, message in messages)

@@ -57,6 +57,7 @@ class _Replay:
         self.result: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
         self.fail_stop = FailStop(self._fail)
         self.supervisor = Supervisor(boot, self._executed, self.fail_stop)
+        self.supervisor.is_at_end = True
         self.applied_slot = -1
         self._saved = saved
         #: The slot after the end of the log, counting the slots that this replay has added for its fault records.
@@ -77,8 +78,11 @@ class _Replay:
         if supervisor.fault is not None:
             self._add(self._with_kept_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
-            self._is_saving = True
-            supervisor.take_snapshot(self._taken)
+            if contradictions := [each for each in supervisor.differences if each.kind is FaultKind.REPLY]:
+                self._add(*map(self._with_kept_calls, contradictions))
+            else:
+                self._is_saving = True
+                supervisor.take_snapshot(self._taken)
 
     def _with_kept_calls(self, fault: FaultRecord) -> FaultRecord:
         """Complete ``fault`` so that it keeps the calls that it skips, as any saved call may have been answered.

@@ -36,7 +36,7 @@ from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, V
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
-from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
+from concoord_ray.protocol.executor_results import Applied, Differences, Sizes, Usage
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.replication.service import Service, ToClient
@@ -70,7 +70,7 @@ _LEAST_WAIT_S = 0.001
 _CATCH_UP_S = 5.0
 #: Without ``storage=``, the log is kept for a disk that takes no snapshot for this many times ``disk_retry_s``.
 _DISK_RETRIES = 6
-_FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage)))
+_FROM_PEERS = frozenset((*get_args(ReplicaMessage), *get_args(StateMessage), Differences))
 _FROM_CLIENTS = frozenset((Request, Read, KeepAlive))
 
 
@@ -100,6 +100,8 @@ class ReplicaRole(MessageHandler):
         self._is_ending = False
         #: Whether the snapshot in progress is only a trial, which checks that the state can be pickled.
         self._is_trial = False
+        #: The service's ``checked_slot`` when that snapshot was asked for.
+        self._checked_slot = 0
         #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a fault
         #: record.
         self._snapshot_not_before_s = 0.0
@@ -191,25 +193,20 @@ class ReplicaRole(MessageHandler):
         return Chain(self._config.archive, self.messenger.boot.name).bucket
 
     def stop_serving(self) -> int:
-        """Stop serving clients for good, and return the slot below which this replica may have answered calls.
-
-        A leader logs the digests of its last replies, and counts that slot too, so that the others check theirs.
-        """
+        """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
         self._is_ending, service = True, self._service
-        if service is None:
-            return 0
-        service.log_replies(time.monotonic())
-        self.messenger.fail_stop.step(self._perform)
-        is_logging = service.replica.is_leader and service.unchecked
-        return service.replica.leader.next_slot if is_logging else service.applied_slot
+        return 0 if service is None else service.applied_slot
 
     async def save(self, slot: int) -> None:
-        """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot."""
+        """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.
+
+        The replica first waits until these slots are compared with the leader's, and mended if they differ.
+        """
         service, store = self._service, self._snapshot_store
         if service is None or self._supervisor is None:
             return
         until_s = time.monotonic() + _CATCH_UP_S
-        while (service.applied_slot < slot or service.state.fault_records.fault) and time.monotonic() < until_s:  # noqa: ASYNC110
+        while (service.checked_slot < slot or service.state.fault_records.fault) and time.monotonic() < until_s:  # noqa: ASYNC110
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         store.schedule.want(slot := service.applied_slot)
@@ -224,7 +221,7 @@ class ReplicaRole(MessageHandler):
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
         self.messenger.fail_stop.step(self._wake)
         if self._service is not None:
-            self._service.log_replies(time.monotonic())
+            self._service.log_digests(time.monotonic())
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
         self.messenger.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
@@ -254,6 +251,8 @@ class ReplicaRole(MessageHandler):
         rng = random.Random(self.messenger.me.incarnation)
         replica = Replica(self.messenger.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
         self._service = Service(replica, config, now_s, os.urandom, self.messenger.boot.generation)
+        if self._supervisor is not None:
+            self._service.copies = self._supervisor.copies
         if config.archive:
             self._archiver = Archiver(self.messenger, self._service, self._process)
         start = saved if saved is not None else self._seed
@@ -339,10 +338,12 @@ class ReplicaRole(MessageHandler):
         if not service.replica.is_leader:
             supervisor.drop_reads()
         supervisor.pace = service.replica.pace
+        self._tell_supervisor(service.replica, supervisor)
         supervisor.tick(now_s)
         self._monitor.sampled(supervisor.slow_log)
         if not self._is_displaced:
-            service.state.fault_records.stopped_at(supervisor.fault, now_s)
+            service.mending.differences = supervisor.differences
+            service.state.fault_records.stopped_at(supervisor.fault, now_s, supervisor.differences)
             service.stall.slot = supervisor.stuck_slot
             service.held_up(supervisor.slow_log.in_the_way, now_s)
             service.tick(now_s)
@@ -358,6 +359,10 @@ class ReplicaRole(MessageHandler):
         self._snapshot_store.schedule.measured(supervisor.used_bytes, service.applied_slot, is_at_rest=was_resting)
         self._take_snapshot()
         self._rest(service, supervisor, now_s)
+
+    def _tell_supervisor(self, replica: Replica, supervisor: Supervisor) -> None:
+        supervisor.leads = replica.is_leader and replica.learner.next_slot >= replica.leader.adopted_below
+        supervisor.is_at_end = replica.view.is_last and not (self._held or replica.outputs.decisions)
 
     def _rest(self, service: Service, supervisor: Supervisor, now_s: float) -> None:
         """Skip the ticks at which nothing would be due. Waking up is most of what an idle replica costs."""
@@ -396,14 +401,14 @@ class ReplicaRole(MessageHandler):
             stuck_slot=None if self._supervisor is None or self._supervisor.is_starting else service.stall.slot,
             load=None if self._supervisor is None else self._supervisor.slow_log.load(),
             durable_slot=service.replica.truncation.durable_slot,
-            stopped=str(service.state.fault_records.fault or ""),
+            stopped="" if self._supervisor is None else str(self._supervisor.fault or ""),
             quarantined=service.quarantined,
             unsaved=service.state.trials.failure,
             tried_slot=service.state.trials.seen_slot,
             memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
-            divergences=tuple(service.state.divergences.values()),
+            divergences=service.mending.notes,
             clock_jumps=self._monitor.clock_jumps,
             lagging=service.replica.lagging,
             decided_slot=service.replica.read_barrier,
@@ -470,6 +475,10 @@ class ReplicaRole(MessageHandler):
             reads, service.readings.ready = service.readings.ready, []
             supervisor.execute(decisions, reads)
             self._snapshot_store.logged(decisions)
+        if supervisor.copies.released:
+            released, supervisor.copies.released = supervisor.copies.released, []
+            for reply in released:
+                service.answer(reply)
         if service.to_clients and not self._is_ending:
             messages, service.to_clients = service.to_clients, []
             self._monitor.sent(messages)
@@ -496,7 +505,7 @@ class ReplicaRole(MessageHandler):
     def _replace_state(self, service: Service, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
         """Restore a snapshot. If it is another replica's, write one soon, since the disk may have a wrong state."""
         supervisor.restore(snapshot)
-        service.state.install, self._held, service.unchecked = None, [], {}
+        service.state.install, self._held, service.unchecked, service.mending.differences = None, [], {}, ()
         self._snapshot_store.schedule.want(header(snapshot).next_slot)
 
     def _announce_changes(self, replica: Replica) -> None:
@@ -508,6 +517,8 @@ class ReplicaRole(MessageHandler):
         if replica.is_leader != self._was_leader:
             self._was_leader = replica.is_leader
             logger.info("%s %s", self.messenger.me, "leads" if self._was_leader else "follows")
+        if self._supervisor is not None:
+            self._tell_supervisor(replica, self._supervisor)
         self.messenger.tell_registries()
         self._watch()
 
@@ -556,7 +567,7 @@ class ReplicaRole(MessageHandler):
         if self._is_taking_snapshot:
             return
         if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial or supervisor.wants_snapshot:
-            self._is_taking_snapshot, self._is_trial = True, not is_needed
+            self._is_taking_snapshot, self._is_trial, self._checked_slot = True, not is_needed, service.checked_slot
             supervisor.take_snapshot(self._snapshot_taken)
 
     def _crowded(self, client: Member) -> None:
@@ -579,7 +590,9 @@ class ReplicaRole(MessageHandler):
 
     def _snapshot_taken(self, taken: Snapshot | SnapshotFailed) -> None:
         self._is_taking_snapshot = False
-        if self._service is not None and self._service.state.is_wrong:
+        is_unsettled = isinstance(taken, Snapshot) and not taken.is_settled
+        service = self._service
+        if service is not None and (service.state.is_wrong or (is_unsettled and service.replica.election.leader)):
             # Drop this snapshot. Calls of ``snapshot`` keep waiting, for one of the right state.
             self._perform()
             return
@@ -597,11 +610,11 @@ class ReplicaRole(MessageHandler):
                 continue
             if isinstance(taken, SnapshotFailed):
                 asked.set_exception(taken)
-            elif slot <= taken.slot:
+            elif slot <= min(taken.slot, self._checked_slot):
                 asked.set_result(taken.data)
             else:
                 self._snapshot_requests.append((slot, asked))
-        if self._service is not None and isinstance(taken, Snapshot) and not taken.faults:
+        if self._service is not None and isinstance(taken, Snapshot) and not (taken.faults or is_unsettled):
             if self._archiver is not None:
                 self._archiver.offer(taken)
             self._monitor.snapshot_bytes = len(taken.data)
@@ -628,6 +641,8 @@ class ReplicaRole(MessageHandler):
             self._loaded = applied
             self._has_loaded.set()
             return
+        if self._supervisor is not None:
+            service.mending.differences = self._supervisor.differences
         if applied is not None:
             self._monitor.executed(service, applied, time.monotonic())
             service.executed(applied, time.monotonic())

@@ -11,6 +11,9 @@ Snapshots are taken by another fork, as in Redis: calls go on meanwhile, and a `
 A fork has none of a library's threads, and polars waits for them for ever. So a fork that lacks threads never becomes
 the standby. The last one from before the threads stays until the next snapshot, and from then on a rollback starts from
 the last snapshot. Once a fork has got stuck in a snapshot, the executor takes the snapshots itself.
+
+Standbys and snapshots are made only of a state that the log cannot overrule (Rule R29): one that has no undecided
+copy, and no difference from the leader's.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from concoord_ray.protocol.commands import (
     FaultKind,
     FaultRecord,
     Reading,
-    ReplyDigests,
+    StateCopy,
     has_raised,
 )
 from concoord_ray.protocol.decoding import decode_outline
@@ -52,7 +55,9 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
+from concoord_ray.protocol.state_copies import CopyChain
 from concoord_ray.replication.snapshot_transfer import Snapshot
+from concoord_ray.replication.state_copies import Copies
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryGrowth, MemoryUse
@@ -86,6 +91,9 @@ _WARN_AFTER_S = 1.0
 #: At a pace below 1, the executor gets no job while it has worked this much more than its share. At most the second
 #: amount counts, which bounds the pause after a long job.
 _EXCESS_S, _MOST_EXCESS_S = 0.05, 0.5
+
+#: After this long a state that the log may overrule gets a snapshot all the same, since there may be no leader left.
+_SETTLING_S = 1.0
 
 #: A function that is called with a snapshot, or with an error that no object is to blame for.
 Taken = Callable[["Snapshot | SnapshotFailed"], None]
@@ -161,17 +169,17 @@ class _Snapshots:
         self.watchdog = _Watchdog(timeout_s)
         #: The warnings of libraries while the last snapshot was pickled.
         self.warnings: list[str] = []
-        self._is_fork = True
+        self._is_fork = self._is_settled = True
         self._data = ChunkedBytes()
         #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
         self._faults: list[FaultRecord] = []
         self._earlier: list[FaultRecord] = []
 
-    def begin(self, process: ExecutorProcess, *, is_fork: bool = True) -> None:
-        """Ask ``process`` to take the snapshot."""
-        self.process, self._is_fork = process, is_fork
+    def begin(self, process: ExecutorProcess, last_copy: bytes | None, *, is_fork: bool = True) -> None:
+        """Ask ``process`` to take the snapshot. ``last_copy`` is None if its state is settled."""
+        self.process, self._is_fork, self._is_settled = process, is_fork, last_copy is None
         self.watchdog.reset()
-        process.send(Save(self._faults, self._earlier, is_fork))
+        process.send(Save(self._faults, self._earlier, is_fork, last_copy))
 
     @property
     def is_stuck(self) -> bool:
@@ -189,7 +197,7 @@ class _Snapshots:
                     logger.warning(text)
             self._earlier, self.warnings = response.omitted, response.warnings
             self.watchdog.forgive()
-            self.end(snapshot := Snapshot(response.slot, self._data, response.faults))
+            self.end(snapshot := Snapshot(response.slot, self._data, response.faults, self._is_settled))
             return snapshot
         elif (fault := response.fault if type(response) is RequestFailed else self.watchdog.blame(process)) is None:
             self.abandon()
@@ -227,6 +235,12 @@ class Supervisor:
     ) -> None:
         #: The fault that waits for a fault record. Until then neither the fault's slot nor any read is executed.
         self.fault: FaultRecord | None = None
+        #: The executor's ``Applied.differences``. It goes on with slots meanwhile, but not with reads.
+        self.differences: tuple[FaultRecord, ...] = ()
+        self.copies = Copies()
+        #: Whether this replica's copies are the next in the log, so that the executor need not wait after making one;
+        #: and whether the log has ended, so that they count without being decided.
+        self.leads = self.is_at_end = False
         #: The "Class.method" that has been running for more than a moment, else empty.
         self.executing = ""
         #: The slot that the executor has not got past for an election timeout, else None.
@@ -252,9 +266,10 @@ class Supervisor:
         self._log: list[bytes] = []
         self._fault_records: list[FaultRecord] = []
         self._standby_slot = 0
-        #: The leader's digests that have come before their slot was executed here, by slot. With them a replay stops at
-        #: the call that differs, even if the standby is renewed before the slot that carries them.
-        self._replied: dict[int, ReplyDigests] = {}
+        #: The checksum of the standby's last copy, and for how long the executor's state has not been settled.
+        self._standby_copy, self._unsettled_s = b"", 0.0
+        #: Whether the executor has yet to take the leader's copy of its last slot in place of its own.
+        self._is_overruled = False
         #: The executor's next slot, and the first slot whose results have not been passed to ``done``. During a replay
         #: ``_next_slot`` is the lower one.
         self._next_slot = self._reported_slot = 0
@@ -279,7 +294,7 @@ class Supervisor:
         #: Whether the executor is still importing its modules or loading a snapshot. Its first fork comes after both.
         self.is_starting = True
         self._standby: ExecutorProcess | None = None
-        self._needs_standby = True
+        self._needs_standby = self._is_forking_standby = True
         #: How far the executor is ahead of the standby, in time and in bytes of log.
         self._ahead_s, self._ahead_bytes = 0.0, 0
         #: The executor's current work: a job, a fork (the new process), or a snapshot to restore or to take.
@@ -290,7 +305,7 @@ class Supervisor:
     @property
     def is_idle(self) -> bool:
         """Whether no process runs anything that ``tick`` has to watch."""
-        return self._pending is None and self._snapshots.taken is None
+        return self._pending is None and self._snapshots.taken is None and self._is_settled()
 
     def pickling_warnings(self) -> tuple[str, ...]:
         """Return what libraries have warned of while the last snapshot was pickled."""
@@ -301,12 +316,11 @@ class Supervisor:
         for decided in decisions:
             self._log.append(decided.value)
             batch = decode_outline(decided.value)
-            for logged in batch.replied:
-                if logged.slot >= self._next_slot:
-                    self._replied.setdefault(logged.slot, logged)
+            self.copies.chain.add(decided.slot, batch)
             for fault in batch.fault_records:
                 self._obey(fault)
         self._reads += reads
+        self._settle()
         if self._pending is None:
             self._advance()
 
@@ -314,7 +328,9 @@ class Supervisor:
         """Replace the state by a snapshot. The next decision passed to ``execute`` must be for the snapshot's slot."""
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
-        self._log, self._fault_records, self.fault = [], [], None
+        self._log, self._fault_records, self.fault, self.differences = [], [], None, ()
+        self.copies.chain, self.copies.next_slot, self._is_overruled = CopyChain(), 0, False
+        self.copies.drop_from(0)
         self._restoring, self._skip, self._base, self.sizes = snapshot, [], snapshot, header(snapshot).sizes
         if is_used:
             self.close()
@@ -359,6 +375,12 @@ class Supervisor:
         if self._warn_at_s is not None and now_s >= self._warn_at_s:
             self._warn_at_s = None
             logger.warning("the executor process has ended or hung, and was replaced; nothing is lost")
+        if self._is_settled():
+            self._unsettled_s = 0.0
+        else:
+            self._unsettled_s += passed_s
+            self._settle()
+            self._advance()
         if self._ahead_bytes:
             self._ahead_s += passed_s
             if self._ahead_s >= _STANDBY_AGE_S or self._ahead_bytes >= _STANDBY_LOG_BYTES:
@@ -403,16 +425,17 @@ class Supervisor:
         if self._restoring is not None:
             self._pending = self._restoring
             self._executor.stream(_restoration(self._restoring, self._skip))
-        elif self._needs_standby or (self._may_save() and not self._needs_threads):
+        elif self._may_fork_standby() or (self._may_save() and not self._needs_threads):
             self._fork()
         elif self._may_save():
-            self._pending, self._wants_base = self._snapshots, True
-            self._snapshots.begin(self._executor, is_fork=False)
+            self._pending, self._wants_base = self._snapshots, self._is_settled()
+            self._snapshots.begin(self._executor, self._last_decided_copy(), is_fork=False)
         elif self._excess_s < _EXCESS_S and (job := self._next_job()) is not None:
             self._pending = job
             self._executor.send(job)
 
     def _fork(self) -> None:
+        self._is_forking_standby = self._may_fork_standby()
         try:
             self._pending = self._executor.fork()
         except OSError as error:
@@ -427,8 +450,48 @@ class Supervisor:
         self._snapshots.end(SnapshotFailed(text))
 
     def _may_save(self) -> bool:
+        return self._wants_to_save() and (self._is_settled() or self._unsettled_s >= _SETTLING_S)
+
+    def _wants_to_save(self) -> bool:
         snapshots = self._snapshots
         return snapshots.taken is not None and snapshots.process is None and self._next_slot >= self._reported_slot
+
+    def _may_fork_standby(self) -> bool:
+        """Return whether to fork a standby. A restored state with differences gets one, since none is better."""
+        return self._needs_standby and not self._has_own_copy() and not (self.differences and self._standby)
+
+    # Copies of states.
+
+    def _has_own_copy(self) -> bool:
+        """Return whether the executor's state has a copy that is not decided."""
+        return self._is_overruled or ((own := self.copies.first_own) is not None and own.slot < self._next_slot)
+
+    def _is_settled(self) -> bool:
+        return not (self.differences or self._has_own_copy())
+
+    def _last_decided_copy(self) -> bytes | None:
+        """Return ``Save.last_copy`` for a snapshot that begins now."""
+        own, self._unsettled_s = self.copies.first_own, 0.0
+        return None if self._is_settled() else self.copies.last if own is None else own.previous
+
+    def _settle(self) -> None:
+        """Compare the executor's own copies with the log. Undo one that the log has overruled (Rule R30)."""
+        if self.copies.first_own is None:
+            return
+        if (lost := self.copies.settle()) is None:
+            if self.is_at_end and self._has_own_copy():
+                self.copies.drop_from(0)
+            return
+        own, decided = lost
+        is_last = own.slot + 1 == self._next_slot and type(self._pending) is not Execute
+        if is_last and decided and _outline(decided) == _outline(own):
+            self.copies.last, self._is_overruled = own.previous, True
+        else:
+            self._snapshots.abandon()
+            self._roll_back()
+            self._reported_slot = min(self._reported_slot, own.slot)
+
+    # Jobs.
 
     def _next_job(self) -> Execute | None:
         first, end = self._next_slot - self._standby_slot, len(self._log)
@@ -436,6 +499,10 @@ class Supervisor:
             end = self._reported_slot - self._standby_slot
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end = min(end, self.fault.slot - self._standby_slot)
+        if (own := self.copies.first_own) is not None:
+            # A follower waits for the leader's copy. A leader waits for its own only when it has to fork.
+            has_to_fork = (self._needs_standby or self._wants_to_save()) and not self.differences
+            end = min(end, own.slot + 1 - self._standby_slot) if has_to_fork or not self.leads else end
         values, size_bytes = [], 0
         for value in self._log[first : min(end, first + _JOB_SLOTS)]:
             values.append(value)
@@ -443,12 +510,12 @@ class Supervisor:
             if size_bytes >= _JOB_BYTES:
                 break
         self._ahead_bytes += size_bytes
-        reads = self._reads.copy() if self.fault is None and first + len(values) == len(self._log) else []
-        slots = range(self._next_slot, self._next_slot + len(values))
-        replied = {slot: self._replied[slot] for slot in slots if slot in self._replied} if self._replied else {}
-        if not (values or reads):
+        may_read = self.fault is None and not self.differences and first + len(values) == len(self._log)
+        reads = self._reads.copy() if may_read else []
+        if not (values or reads or self._is_overruled):
             return None
-        return Execute(values, self._fault_records, reads, self._keeps_garbage, replied, self.slow_log.take_sampled())
+        plan = self.copies.plan(self._next_slot + len(values))
+        return Execute(values, self._fault_records, reads, self._keeps_garbage, self.slow_log.take_sampled(), plan)
 
     def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of ``process``. ``response`` is None if that process has died or hangs."""
@@ -475,14 +542,17 @@ class Supervisor:
 
     def _executed(self, response: Executed) -> None:
         applied, is_replay = response.applied, self._next_slot < self._reported_slot
-        if applied is not None and (applied.raised or applied.differing) and (fault := self._unexpected(applied)):
+        if applied is not None and applied.raised and (fault := self._unexpected(applied)):
             self._failed(fault)
             return
         self._pending = self._restoring = None
         if response.names is not None:
             self.slow_log.learn_names(*response.names)
         if applied is not None:
-            self._next_slot = applied.next_slot
+            self._next_slot, self._is_overruled = applied.next_slot, False
+            self.copies.executed(applied)
+            if applied.differences or self.differences:
+                self._note_differences(applied.differences)
             if not is_replay:
                 self._reported_slot = applied.next_slot
         if self._deaths and (response.replies or not is_replay):
@@ -490,9 +560,20 @@ class Supervisor:
             self._watchdog.forgive()
         replies: list[Reply | Reading] = []
         if response.replies:
-            replies = [reply or read for reply, read in zip(response.replies, self._reads, strict=False)]
-            del self._reads[: len(replies)]
+            for index, (reply, read) in enumerate(zip(response.replies, self._reads, strict=False)):
+                if reply is not None and index in response.held_reads:
+                    self.copies.hold(reply, read)
+                else:
+                    replies.append(reply or read)
+            del self._reads[: len(response.replies)]
         self._done(None if is_replay else applied, replies)
+        self._settle()
+
+    def _note_differences(self, differences: tuple[FaultRecord, ...]) -> None:
+        """Keep the executor's differences. One from before the standby is put at the first slot that can be undone."""
+        first = self._standby_slot
+        found = tuple(it if it.slot >= first else replace(it, slot=first, entry=BEFORE_ENTRIES) for it in differences)
+        self.differences = self.differences if found == self.differences else found
 
     def _forked(self, response: Forked) -> None:
         copy, self._pending, self.is_starting = self._pending, None, False
@@ -503,9 +584,9 @@ class Supervisor:
             self._fork_failed("its node is short of memory or of processes")
             return
         copy.pid, self._lacks_threads = response.pid, response.has_threads
-        if not self._needs_standby:
-            self._wants_base = self._lacks_threads
-            self._snapshots.begin(copy)
+        if not self._is_forking_standby:
+            self._wants_base = self._lacks_threads and self._is_settled()
+            self._snapshots.begin(copy, self._last_decided_copy())
             return
         self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, int(not response.is_trimmed)
         if self._lacks_threads:
@@ -522,29 +603,20 @@ class Supervisor:
             self._standby.kill()
         del self._log[: slot - self._standby_slot]
         self._fault_records = [each for each in self._fault_records if each.slot >= slot]
-        self._replied = {later: each for later, each in self._replied.items() if later >= slot}
+        self.copies.chain.drop_below(slot)
+        self._standby_copy = self.copies.last
         self.wants_snapshot = False
         self._standby_slot, self._standby, self._base, self._skip = slot, standby, base, []
 
     # Faults.
 
     def _unexpected(self, applied: Applied) -> FaultRecord | None:
-        """Find the first call that has raised here but not on the leader, or has replied otherwise (Rules R24, R25).
-
-        If even the standby is past that call, the fault is put at the standby's slot, the earliest that can be undone.
-        """
-        faults = []
+        """Find the first call that has raised here but not on the leader (Rule R24)."""
         for fault in applied.raised if self._standby or self._base else ():
             later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
             if has_raised(fault, later) is False:
-                faults.append(fault)
-                break
-        blamed = [(each.slot, each.objects) for each in faults]  # The exception says more than the digest.
-        faults += [each for each in applied.differing if (each.slot, each.objects) not in blamed]
-        first = min(faults, key=lambda each: (each.slot, each.entry), default=None)
-        if first is not None and first.slot < self._standby_slot:
-            return replace(first, slot=self._standby_slot, entry=BEFORE_ENTRIES)
-        return first
+                return fault
+        return None
 
     def _died(self) -> None:
         self._deaths += 1
@@ -589,6 +661,7 @@ class Supervisor:
                 return
             self._snapshots.abandon()
             self._roll_back()
+        self.copies.drop_from(record.slot)
         self._reported_slot = min(self._reported_slot, record.slot)
 
     def _roll_back(self) -> None:
@@ -603,12 +676,19 @@ class Supervisor:
         else:
             raise RuntimeError("the executor process and its standby have both died")
         self._next_slot, self._wants_base = self._standby_slot, False
+        self.copies.next_slot, self.copies.last = self._standby_slot, self._standby_copy
+        self._is_overruled, self.differences = False, ()
 
     def _kill_executor(self) -> None:
         self._executor.kill()
         self._watchdog.reset()
         if isinstance(self._pending, ExecutorProcess):
             self._pending.kill()
+
+
+def _outline(copy: StateCopy) -> object:
+    """Return what two copies must share if one is to replace the other without a rollback."""
+    return copy.slot, copy.objects, copy.tokens
 
 
 def _restoration(snapshot: ChunkedBytes, skip: list[int]) -> Iterator[ExecutorRequest]:

@@ -30,7 +30,7 @@ from concoord_ray.paxos.messages import (
     TakeOver,
 )
 from concoord_ray.protocol.commands import LARGE_BYTES, FaultRecord, Outcome
-from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
+from concoord_ray.protocol.executor_results import Differences
 from concoord_ray.protocol.messages import (
     Burst,
     Busy,
@@ -105,7 +105,7 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
-    NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, DigestReport, Reinstall, Divergence, FaultRecord,
+    NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, Differences, FaultRecord,
     Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst,
     Report, Directory, AskDirectory, Moved, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip

@@ -46,7 +46,6 @@ from concoord_ray.protocol.commands import (
     FaultRecord,
     OpenSession,
     Outcome,
-    ReplyDigests,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied, Expiry
@@ -59,9 +58,8 @@ from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised, Shared
-from concoord_ray.state_machine.reply_digests import CALLING_BACK, SlotReplies
+from concoord_ray.state_machine.digests import may_differ, note_run, own_digests
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
-from concoord_ray.state_machine.state_digests import note_run
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, TableEffects, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
@@ -140,6 +138,11 @@ class Calls(TableEffects):
         self.touched: dict[int, None] = {}
         #: Whether a ``Delete`` has run since the executor has last collected its garbage.
         self.has_deleted = False
+        #: For this slot, if any class is replicated by state: the object of each call that has stopped waiting; and by
+        #: object id, the counter of fencing tokens before each draw, both here and in the leader's copy.
+        self.woken: dict[tuple[int, int], int] = {}
+        self.tokens: dict[int, list[int]] = {}
+        self.logged_tokens: dict[int, list[int]] = {}
         self._config = config
         #: An answer below this size skips the size checks of ``_bounded``.
         self._small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)
@@ -197,6 +200,7 @@ class Calls(TableEffects):
         reminder = Primitive()
         reminder.object_id = object_id
         self.state.timers.set(Alarm(reminder, self.state.time_ns + max(1, delay_ns)))
+        self.state.objects.note_target(object_id)
         self.may_have_timers = True
 
     def note_error(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> Answer:
@@ -218,14 +222,12 @@ class Calls(TableEffects):
             return
         if replies is None or (object_id, method) not in replies.entries:
             record = state.objects.record(object_id)
-            if record is None or not (record.group.has_user_code or method in CALLING_BACK):
+            if record is None or not may_differ(record, method):
                 return
             note_run(state, object_id, method)
             if state.rules_version <= RULES_0_2:
                 return
-            if replies is None:
-                replies = state.unchecked[state.next_slot] = SlotReplies(ReplyDigests(state.next_slot, {}, {}), {})
-                self.applied.replied.append(replies.digests)
+            replies = own_digests(state, state.next_slot, self.applied)
             replies.entries[object_id, method] = self.marker.entry
         if answer is not None and answer.outcome is PLAIN:
             summary = answer.payload
@@ -476,16 +478,14 @@ class Calls(TableEffects):
         This does not take its waiter out of its queue.
         """
         state = self.state
-        waiter = session.parked.pop(seq)
+        waiter = state.remove_parked(session, seq)
         waiter.deadline_ns = None
         if type(waiter) is Waiter:  # Else it is a stub of a group that is not loaded.
             self.applied.waited_s.append((state.time_ns - waiter.parked_at_ns) / 1e9)
         if state.rounds:  # The object has had this call until now.
             self.touched[waiter.object_id] = None
-        state.n_parked -= 1
-        state.n_parked_in[waiter.object_id] -= 1
-        if not state.n_parked_in[waiter.object_id]:
-            state.n_parked_in.pop(waiter.object_id)
+        if state.by_state:
+            self.woken[session.id, seq] = waiter.object_id
         return state.waiting_keys.pop(session.id, seq)
 
     def own_context(self) -> CallContext:
@@ -689,8 +689,17 @@ class Calls(TableEffects):
 
     @override
     def next_token(self) -> int:
+        if self.state.by_state:
+            self._note_draw()
         self.state.last_token += 1
         return self.state.last_token
+
+    def _note_draw(self) -> None:
+        """Give an object the tokens that it got on the leader, however many a copied group has drawn before it."""
+        drawn = self.tokens.setdefault(object_id := MARKER.position().object_id, [])
+        if len(drawn) < len(logged := self.logged_tokens.get(object_id, ())):
+            self.state.last_token = logged[len(drawn)]
+        drawn.append(self.state.last_token)
 
     @override
     def new_ids(self, count: int) -> range:
@@ -700,6 +709,8 @@ class Calls(TableEffects):
         with a chance of one in four million. So do two runs of one ensemble that begin three months or more apart.
         """
         state = self.state
+        if state.by_state:
+            self._note_draw()
         first = _IDS[(_place_of_ids(state.ensemble) + state.last_token * _IDS_PER_TOKEN) % len(_IDS)]
         state.last_token += count // _IDS_PER_TOKEN + 1
         return range(first, first + count)
@@ -718,9 +729,8 @@ class Calls(TableEffects):
                 f"{state.n_parked} calls wait in the ensemble already, and max_parked_calls is "
                 f"{self._config.max_parked_calls}. This one cannot wait too; try again when some have ended."
             )
-        session.parked[waiter.seq] = waiter
-        state.n_parked += 1
-        state.n_parked_in[waiter.object_id] += 1
+        state.add_parked(waiter)
+        state.objects.note_target(waiter.object_id)
         state.timers.set(waiter)
         self.may_have_timers = True
 
@@ -728,6 +738,7 @@ class Calls(TableEffects):
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         alarm = Alarm(primitive, self.state.time_ns + max(1, int(seconds * 1e9)))
         self.state.timers.set(alarm)
+        self.state.objects.note_target(primitive.object_id)
         self.may_have_timers = True
         return alarm
 
@@ -760,12 +771,14 @@ class Calls(TableEffects):
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         if session:  # Else it is a timer's callback, which nobody can cancel.
             self.state.grants.setdefault((session, seq), []).append(RevocableGrant(primitive, grant))
+            self.state.objects.note_target(primitive.object_id)
 
     @override
     def holds(self, scope: Scope, primitive: Primitive) -> None:
         session = self.state.sessions.get(scope.session)
         if session is not None:
             session.holdings.setdefault(scope, {})[primitive] = None
+            self.state.objects.note_target(primitive.object_id)
 
     @override
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:

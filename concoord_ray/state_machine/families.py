@@ -23,9 +23,9 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.families import FamilyKey, keyed_name
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.digests import note_run
 from concoord_ray.state_machine.lifecycle import Lifecycle
 from concoord_ray.state_machine.quarantine import Quarantines
-from concoord_ray.state_machine.state_digests import note_run
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import refuse
 from concoord_ray.state_machine.tables.sessions import Answer, Session

@@ -21,6 +21,7 @@ from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.digests import note_run
 from concoord_ray.state_machine.quarantine_modes import keep_release
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.state_machine.tables.object_table import FAMILY_METHODS, raised, refuse, value
@@ -73,6 +74,8 @@ class IdempotentCalls:
         is_undoable = bool(flags & MethodFlag.UNDOABLE)
         if flags & MethodFlag.READONLY:
             answer = self.read(session, seq, command)
+            if state.by_state:  # The key keeps the leader's result.
+                note_run(state, command.object_id, command.method)
         elif (executed := self._execute(session, seq, command, may_wait=is_undoable)) is not None:
             answer = executed
         else:

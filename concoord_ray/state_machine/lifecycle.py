@@ -42,9 +42,9 @@ from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.digests import note_run
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.quarantine_modes import is_suspended
-from concoord_ray.state_machine.state_digests import note_run
 from concoord_ray.state_machine.tables.groups import Record, object_id_of
 from concoord_ray.state_machine.tables.object_table import no_such_id, raised, refuse, value
 from concoord_ray.state_machine.tables.sessions import Answer, Session
@@ -116,7 +116,7 @@ class Lifecycle:
             error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
         if error is not None:
             return self._calls.note_error(command.object_id, "the upgrade", error)
-        for each in records[:_COMPARED_KEYS]:
+        for each in records if command.about.class_id in self._calls.state.by_state else records[:_COMPARED_KEYS]:
             note_run(self._calls.state, each.info.object_id, "migrate")
         answer = value(self._calls.state.objects.info(command.object_id))
         if self._calls.rules_version > RULES_0_3:

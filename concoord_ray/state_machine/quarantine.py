@@ -7,12 +7,12 @@ A fault record takes effect just before the entry at fault. It has the mildest o
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
 - The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
 
-A fault may also appear when the log is *replayed*, for example after a library has changed: a call crashes, raises,
-or gets another reply. The calls that this fault stops were answered long ago, and must not be lost. These **kept
-calls** are stored in an **incident**: a snapshot from before the first fault, and the log up to the last slot that may
-have been answered. Resuming an object replays that log in a temporary state machine, with the timers, sessions and
-cancellations of that time, and copies the object from there. Upgrading the object does the same, with the new class
-from the slot of the fault on. Both fail if a kept call gets another reply than it had, unless the upgrade is forced.
+A fault may also appear when the log is *replayed*, for example after a library has changed: a call crashes, raises, or
+leaves another reply and state. The calls that this fault stops were answered long ago, and must not be lost. These
+**kept calls** are stored in an **incident**: a snapshot from before the first fault, and the log up to the last slot
+that may have been answered. Resuming an object replays that log in a temporary state machine, with the timers, sessions
+and cancellations of that time, and copies the object from there. Upgrading the object does the same, with the new class
+from the slot of the fault on. Both fail if the result contradicts the callers again, unless the upgrade is forced.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from concoord_ray.pickling import values
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
+    AFTER_ENTRIES,
     BEFORE_ENTRIES,
     RULES_0_2,
     RULES_0_3,
@@ -48,13 +49,15 @@ from concoord_ray.protocol.commands import (
     encode_message,
     has_raised,
 )
-from concoord_ray.protocol.decoding import decode_command
+from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.families import split_name
+from concoord_ray.protocol.state_copies import CopyChain, CopyPlan
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.digests import differences, note_run
 from concoord_ray.state_machine.quarantine_modes import (
     adopt,
     freeze,
@@ -79,8 +82,8 @@ _KEPT = OutcomeUnknown(
     "resumed or upgraded: do not repeat it."
 )
 _OTHER_REPLIES = (
-    "The usual causes are the order of a set, a @readonly method that changes the object, and another version of a "
-    "library. To go on although callers were told something else, use concoord.upgrade(..., force=True)."
+    "If a library has changed, put it back. To go on although callers were told something else, use "
+    'concoord.upgrade(..., force=True); and give a class whose calls cannot be repeated replicate="state".'
 )
 #: Objects whose finalizers crash or hang. This list keeps them alive, so that the finalizers never run.
 _never_finalized: list[Any] = []
@@ -102,7 +105,7 @@ class TemporaryMachine(Protocol):
 
     calls: Calls
 
-    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord], plan: CopyPlan | None) -> None:
         """Execute one slot."""
 
     def take_applied(self) -> Applied:
@@ -208,7 +211,7 @@ class Quarantines:
         """
         objects = self._objects
         for fault in sorted(fault_records, key=_costs_group, reverse=True):
-            command = None if entry is None else _command_of(entry)
+            command = None if entry is None else command_of(entry)
             if type(command) is Call:
                 command = replace(command, object_id=objects.target_of(command))
             is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(fault.objects[0])
@@ -387,7 +390,9 @@ class Quarantines:
         if self._objects.info(object_id) is None:
             return no_such_id(object_id)
         self._catch_up(object_id, None)
-        self._thaw(object_id, self._component(object_id))
+        self._thaw(object_id, component := self._component(object_id))
+        for each in component:  # Each replica has replayed the kept calls by itself.
+            note_run(self._calls.state, each, "resume")
         return value(None)
 
     def upgrade(self, records: Sequence[Record], command: Upgrade) -> Answer | None:
@@ -406,6 +411,8 @@ class Quarantines:
         for each in filter(self.has_kept_calls, replayed):  # One replay covers a whole component.
             if (error := self._catch_up(each, command)) is not None:
                 return error
+        successors = (self._objects.find(by_id[each].info.name or "") for each in replayed)
+        quarantined += (each.object_id for each in successors if each is not None and each.object_id not in by_id)
         rest = [self._objects[each] for each in by_id if each not in replayed]
         for group in (record.group for record in rest):
             if group.data is not None and not len(group.data):  # Other replicas may still have the object in memory.
@@ -473,13 +480,15 @@ class Quarantines:
         unreadable = {each for each, case in self._state.cases.items() if case.fault.kind is FaultKind.UNPICKLING}
         temporary = self._new_temporary(incident.snapshot, unreadable - component.keys())
         in_force = list(self._still_in_force(key, component))
-        replay = _IncidentReplay(temporary, incident.batches, in_force, component)
+        names = {info.name for info in map(self._objects.info, component) if info is not None and info.key_text}
+        replay = _IncidentReplay(temporary, incident.batches, in_force, component, names)
         if upgrade is None:
             replay.run()
         else:
             lifted = (each for each in incident.fault_records if object_id in each.objects and each not in in_force)
             if (error := replay.run_with_upgrade(upgrade, next(lifted, component[object_id].fault))) is not None:
                 return error
+        self._replace_expired(component, temporary.calls.state.objects)
         existing, group_of = set(filter(self._objects.info, component)), temporary.calls.state.objects.group_of
         one_of_each_group = {min(existing.intersection(group_of(each)), default=each) for each in existing}
         for each in sorted(one_of_each_group):
@@ -487,6 +496,21 @@ class Quarantines:
             freeze(temporary.calls, each, refuse(error_of_calls))
             adopt(self._calls, temporary.calls, each)
         return None
+
+    def _replace_expired(self, component: dict[int, QuarantineCase], replayed: ObjectTable) -> None:
+        """Delete the objects of keys that have expired among the kept calls. Their next objects take their place."""
+        state, objects = self._calls.state, self._objects
+        for info in list(filter(None, map(objects.info, component))):
+            if not info.key_text or replayed.info(info.object_id) is not None:
+                continue
+            objects.delete(info.object_id)
+            state.keys.forget([info.object_id])
+            if info.family in state.rounds:
+                state.rounds[info.family].called.pop(info.object_id, None)
+            if (new := replayed.find(info.name or "")) is not None:
+                objects.add_keyed(new.object_id, objects[info.family], info.key_text).group.data = ChunkedBytes()
+                component[new.object_id] = self._state.cases[new.object_id] = replace(component[info.object_id])
+                freeze(self._calls, new.object_id, refuse(_KEPT))
 
     def _still_in_force(self, key: int, component: Collection[int]) -> Iterator[FaultRecord]:
         """Yield an incident's fault records, except as far as they keep the calls of ``component`` from running."""
@@ -522,20 +546,30 @@ class _IncidentReplay:
         batches: Iterable[Batch],
         fault_records: Sequence[FaultRecord],
         component: dict[int, QuarantineCase],
+        key_names: Collection[str | None],
     ) -> None:
         self._temporary = temporary
         self._state = state = temporary.calls.state
         self._remaining = deque(batches)
         self._fault_records = fault_records
         self._component = state.objects.pinned = component
+        self._key_names = key_names
         self._checks_replies = True
+        chain = CopyChain()
+        for slot, batch in enumerate(self._remaining, state.next_slot):
+            chain.add(slot, batch)
+        end_slot = state.next_slot + len(self._remaining)
+        self._plan = CopyPlan(list(chain.after(state.last_copy, end_slot)), end_slot)
         for each in state.unreadable.keys() - component.keys():
             freeze(temporary.calls, each, refuse(_KEPT))
 
     def run(self) -> None:
-        """Replay the remaining slots."""
+        """Replay the remaining slots. Raises CannotExecute if the result contradicts what callers were told."""
         while self._remaining:
             self._step()
+        for fault in differences(self._state) if self._checks_replies else ():
+            if fault.kind is FaultKind.REPLY and self._is_replayed(fault.objects[0]):
+                raise CannotExecute(replace(fault, cause=f"failed: {fault.method} {fault.cause}. {_OTHER_REPLIES}"))
 
     def run_with_upgrade(self, upgrade: Upgrade, fault: FaultRecord) -> Answer | None:
         """Replay the slots, and upgrade the object just before the slot of ``fault``. Returns the upgrade's error.
@@ -549,7 +583,7 @@ class _IncidentReplay:
             self._step()
         entries = list(remaining[0].entries) if remaining and state.next_slot == fault.slot else []
         if fault.objects and 0 <= fault.entry < len(entries):
-            faulty = _command_of(entries[fault.entry])
+            faulty = command_of(entries[fault.entry])
         if isinstance(faulty, Create) and objects.record(upgrade.object_id) is None:
             new = {name: getattr(upgrade, name) for name in ("class_name", "cls", "methods", "about")}
             creation = replace(faulty, class_id=upgrade.about.class_id, **new)
@@ -572,22 +606,26 @@ class _IncidentReplay:
             raise ValueError("another upgrade is among them, so resume the object before you upgrade it")
         return None
 
+    def _is_replayed(self, object_id: int) -> bool:
+        """Return whether an object is in the component, or is the next object of one of its keys."""
+        info = self._state.objects.info(object_id)
+        return object_id in self._component or (info is not None and info.name in self._key_names)
+
     def _step(self) -> None:
-        """Execute the next slot. Raises CannotExecute if a kept call ends otherwise than its caller was told."""
-        self._temporary.apply_batch(self._state.next_slot, self._remaining[0], self._fault_records)
+        """Execute the next slot. Raises CannotExecute if a kept call raises that had returned."""
+        plan = self._plan if self._checks_replies else None  # The copies have the state of the old class.
+        self._temporary.apply_batch(self._state.next_slot, self._remaining[0], self._fault_records, plan)
         applied = self._temporary.take_applied()
         for fault in applied.raised:
-            if fault.objects[0] in self._component and has_raised(fault, self._remaining) is False:
+            if self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False:
                 raise CannotExecute(fault)
-        for fault in applied.differing if self._checks_replies else ():
-            if fault.objects[0] in self._component:
-                raise CannotExecute(replace(fault, cause=f"failed: {fault.method} {fault.cause}. {_OTHER_REPLIES}"))
         self._remaining.popleft()
 
 
 def _costs_group(fault: FaultRecord) -> bool:
     """Return whether a fault record freezes the whole group of an object, instead of suspending the object."""
-    return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP
+    is_in_copy = (fault.entry, fault.method) == (AFTER_ENTRIES, "__setstate__")  # Loading a copy has crashed or hung.
+    return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP or is_in_copy
 
 
 def _cannot(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:
@@ -604,14 +642,6 @@ def unreadable_fault(state: ReplicatedState) -> CannotExecute:
         first, FaultKind.UNPICKLING, "unpickling", f"failed: {reason}" + (f", for {named(info)}" if info else "")
     ).fault
     return CannotExecute(replace(fault, objects=tuple(each for each in reasons if reasons[each] == reason)))
-
-
-def _command_of(entry: Entry) -> Command | None:
-    try:
-        command: Command = decode_command(entry.command)
-    except (ValueError, RecursionError):  # The state machine refuses it.
-        return None
-    return command
 
 
 def _handles_in(command: Command) -> Iterator[int]:

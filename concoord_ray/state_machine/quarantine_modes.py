@@ -86,6 +86,7 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
         return
     for member in group.objects:
         state.unreadable.pop(member, None)
+        state.forget_differences(member)
     if group.frozen is not None:
         group.frozen.outcome, group.frozen.payload = answer.outcome, answer.payload
         return

@@ -23,6 +23,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.holders_and_waiters import in_use, page_in_use, uses, wait_graph
 from concoord_ray.state_machine.tables.object_table import no_such, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.sessions import Answer
@@ -76,7 +77,10 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
 
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
-    return state.objects.describe(command, state.sessions.values())
+    def copies_of(group: Group) -> str:
+        return " ".join(str(each) for each in state.by_state_of(group).values() if each.is_active)
+
+    return state.objects.describe(command, state.sessions.values(), copies_of)
 
 
 def _kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:

@@ -179,6 +179,13 @@ def write(
     return Written(ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *pieces)), faults)
 
 
+def fault_of(error: SnapshotFailed, group: Group) -> FaultRecord:
+    """Return the fault of a group that pickle has refused."""
+    text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
+    blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
+    return FaultRecord((blamed,), REFUSED, text, kind=FaultKind.PICKLING)
+
+
 def copy_of(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
     """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
     draft = _Draft(table, effects, ())
@@ -277,10 +284,8 @@ class _Draft:
         try:
             return write()
         except SnapshotFailed as error:
-            text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
             for group in groups:
-                blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
-                self.faults.setdefault(group, FaultRecord((blamed,), REFUSED, text, kind=FaultKind.PICKLING))
+                self.faults.setdefault(group, fault_of(error, group))
         self.writer.dropped.clear()
         try:
             written = write(drops=True)

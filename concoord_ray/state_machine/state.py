@@ -21,12 +21,14 @@ from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import RULES_0_1, Batch, FaultRecord, HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
-from concoord_ray.state_machine.reply_digests import SlotReplies
+from concoord_ray.runtime.context import Waiter
+from concoord_ray.state_machine.tables.by_state import ByState
 from concoord_ray.state_machine.tables.deadlines import Deadlines
 from concoord_ray.state_machine.tables.families import Rounds
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Stub
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 from concoord_ray.state_machine.tables.sessions import Answer, EndedSessions, Keeper, Keepers, RevocableGrant, Session
 
 #: The id of an object, and the index of a target in the data of that object's group.
@@ -93,7 +95,7 @@ class _PlainState(msgspec.Struct, kw_only=True):
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
-    #: The methods of users' classes that have run since the last ``DigestReport``, by object id, and when to compare.
+    #: The methods of users' classes that have run since they were last compared, by object id, and when to compare.
     ran: dict[int, dict[str, None]] = {}
     compare_at_ns: int | None = None
     #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
@@ -104,12 +106,24 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
     lead_ns: int = 0
     group_leads_ns: dict[int, int] = {}
-    #: By slot, the replies whose digests the leader has yet to log.
-    unchecked: dict[int, SlotReplies] = {}
     #: The ``Batch.horizon_ns`` that came with the last stamp.
     horizon_ns: int | None = None
     #: For each named object that ends with its creator: the latest session of that process, and ``Create.ends_with``.
     non_detached: dict[int, tuple[int, str]] = {}
+    #: The first slot that waits for that comparison, and the end of the pause after the last one.
+    uncompared_slot: int = 0
+    paused_until_ns: int = 0
+    #: The classes that are replicated by state, by the id of their ``Code``; and the checksum of the last copy.
+    by_state: dict[bytes, ByState] = {}
+    last_copy: bytes = b""
+
+    # These are about one replica's execution, and go wherever a snapshot of it goes (``state_machine.digests``).
+    #: By slot, the digests that the leader has yet to log.
+    unchecked: dict[int, OwnDigests] = {}
+    #: By object id: its first reply that has differed from the leader's since their states last agreed; and the first
+    #: difference of its state that is not mended.
+    other_replies: dict[int, FaultRecord] = {}
+    other_states: dict[int, FaultRecord] = {}
 
 
 class _StoredSession(msgspec.Struct, array_like=True):
@@ -173,6 +187,12 @@ class ReplicatedState(_PlainState, kw_only=True):
     #: fault record has frozen it, and no entry may execute while any is listed.
     unreadable: dict[int, str]
 
+    # For the present slot.
+    #: The objects that need a copy, each with its methods that have run; and those whose method has run for the first
+    #: time in its class.
+    copied: dict[int, set[str]] = {}
+    first_runs: list[int] = []
+
     @property
     def inbound(self) -> InboundReferences:
         """The references from sessions and timers into groups."""
@@ -192,6 +212,30 @@ class ReplicatedState(_PlainState, kw_only=True):
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.group_leads_ns and left_ns < 0:
                 self.group_leads_ns = {key: ns + left_ns for key, ns in self.group_leads_ns.items() if ns > -left_ns}
+
+    def add_parked(self, waiter: Waiter) -> None:
+        """List a waiter among the parked calls."""
+        self.sessions[waiter.session].parked[waiter.seq] = waiter
+        self.n_parked += 1
+        self.n_parked_in[waiter.object_id] += 1
+
+    def remove_parked(self, session: Session, seq: int) -> Waiter:
+        """Undo ``add_parked``, and return the waiter."""
+        waiter = session.parked.pop(seq)
+        self.n_parked -= 1
+        self.n_parked_in[waiter.object_id] -= 1
+        if not self.n_parked_in[waiter.object_id]:
+            self.n_parked_in.pop(waiter.object_id)
+        return waiter
+
+    def by_state_of(self, group: Group) -> dict[bytes, ByState]:
+        """Return the entries of ``by_state`` for a group's classes. Any method in the group may call any of them."""
+        return {code.id: self.by_state[code.id] for code in group.codes if code.id in self.by_state}
+
+    def forget_differences(self, object_id: int) -> None:
+        """Forget how an object has differed from the leader's, because it is mended, quarantined or deleted."""
+        self.other_replies.pop(object_id, None)
+        self.other_states.pop(object_id, None)
 
     def note_holders(self, groups: Iterable[Group]) -> None:
         """Update ``frozen_with_holders``, the list of frozen groups in which a session holds something.

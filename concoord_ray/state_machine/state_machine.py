@@ -64,7 +64,6 @@ from concoord_ray.protocol.commands import (
     OpenSession,
     Quarantine,
     Reinstate,
-    ReplyDigests,
     Resize,
     Resume,
     SetLease,
@@ -76,10 +75,11 @@ from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
+from concoord_ray.protocol.state_copies import CopyPlan
 from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
-from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine import digests, snapshot
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.state_machine.calls import Calls, as_reply
 from concoord_ray.state_machine.families import Families
@@ -90,7 +90,7 @@ from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, un
 from concoord_ray.state_machine.quarantine_modes import freeze, keep_release
 from concoord_ray.state_machine.reads import answer_read, uses_of_session
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.state_digests import begin_anew, checkpoint
+from concoord_ray.state_machine.state_copies import StateCopies
 from concoord_ray.state_machine.tables.group_data import saving
 from concoord_ray.state_machine.tables.object_table import ObjectTable, raised, refuse, run, value
 from concoord_ray.state_machine.tables.sessions import Answer, Session
@@ -125,6 +125,7 @@ class StateMachine:
         self._families = Families(calls, quarantines, lifecycle)
         self._idle_keys = IdleKeys(calls, lifecycle, config)
         self._idempotent_calls = IdempotentCalls(calls, config, self._finish)
+        self.copies = StateCopies(calls)
         #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is over its limit.
         self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
         #: The sessions whose calls are refused in this slot.
@@ -136,10 +137,10 @@ class StateMachine:
             Call: self._call,
             Cancel: lambda session, _seq, command: value(int(calls.cancel(session, command))),
             EndWait: lambda session, _seq, command: calls.end_wait(session, command.seq),
-            Create: lifecycle.create,
+            Create: self._create,
             Construct: lifecycle.construct,
             LinkShards: lambda _session, _seq, command: lifecycle.link_shards(command),
-            Upgrade: lambda _session, _seq, command: lifecycle.upgrade(command),
+            Upgrade: self._upgrade,
             Delete: lambda _session, _seq, command: lifecycle.delete(command),
             Ended: lambda _session, _seq, command: lifecycle.ended(command),
             Reinstate: lambda _session, _seq, command: lifecycle.reinstate(command),
@@ -195,11 +196,13 @@ class StateMachine:
         """Execute one slot. ``take_applied`` returns the results."""
         self.apply_batch(slot, decode_batch(batch_value))
 
-    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = ()) -> None:
+    def apply_batch(
+        self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = (), plan: CopyPlan | None = None
+    ) -> None:
         """Execute one decoded slot.
 
         ``fault_records`` must include every known record of a fault in this slot, whether that fault record is logged
-        in this slot or in a later one.
+        in this slot or in a later one. Without a ``plan`` no copy of a state is taken or made.
 
         Raises CannotExecute. After any exception the state is undefined.
         """
@@ -209,21 +212,10 @@ class StateMachine:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
         marker.slot, marker.entry, marker.session = slot, BEFORE_ENTRIES, 0
         calls.draws, self._crowded = {}, batch.crowded
-        if batch.last_token > state.last_token:
-            # A new generation, or a fault record has skipped calls that drew tokens.
-            state.last_token = batch.last_token
-        if batch.rules_version > state.rules_version:
-            if batch.rules_version > RULES_VERSION:
-                raise Diverged(f"slot {slot} was written by a later release of concoord_ray: install that release.")
-            if state.rules_version == RULES_0_1:
-                state.expiry_offset_ns = state.wall_ns - state.time_ns
-            state.rules_version, state.lead_ns, state.group_leads_ns = batch.rules_version, 0, {}
-            begin_anew(state)  # Replicas may have restored different snapshots of a release that digests otherwise.
-        if batch.entropy:
-            state.entropy = batch.entropy
-        if batch.wall_ns:  # No-ops and stop-signs have no stamp.
-            self._stamped_slot = slot
-            state.set_clocks(batch)
+        first_reply = len(calls.applied.replies)
+        if state.by_state or state.copied or (plan is not None and plan.copies):
+            self.copies.begin_slot(plan)
+        self._read_header(slot, batch)
         recursion_limit = even_stack()
         try:
             if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
@@ -247,20 +239,34 @@ class StateMachine:
         if batch.stop_sign:
             state.stop_sign = batch.stop_sign
         state.next_slot = slot + 1
-        for logged in batch.replied:
-            self.check_replies(logged)
+        for logged in batch.digests:
+            digests.check(state, logged, calls.applied)
         samples_all = not state.next_slot % self._config.digest_interval_slots
-        if samples_all or batch.compares:
-            self._digest_state(samples_all=samples_all)
+        if samples_all or batch.compares or batch.examines or state.first_runs:
+            self._digest_states(batch, samples_all=samples_all)
+        if plan is not None and (state.copied or plan.copies or plan.unsettled or batch.mends):
+            marker.entry = AFTER_ENTRIES
+            self.copies.end_slot(batch, plan, first_reply)
 
-    def check_replies(self, logged: ReplyDigests) -> None:
-        """Check this replica's replies in a slot against the leader's. Faults go to ``Applied.differing``."""
+    def _read_header(self, slot: int, batch: Batch) -> None:
+        """Take over the leader's fencing token, rules, entropy and clocks."""
         state = self.calls.state
-        own = state.unchecked.pop(logged.slot, None)
-        if own is not None and own.digests.by_object != logged.by_object:
-            self.calls.applied.differing += own.faults(logged, state.objects)
-        while state.unchecked and (slot := next(iter(state.unchecked))) < logged.slot:  # The leader has none for it.
-            del state.unchecked[slot]
+        if batch.last_token > state.last_token:
+            # A new generation, or a fault record has skipped calls that drew tokens.
+            state.last_token = batch.last_token
+        if batch.rules_version > state.rules_version:
+            if batch.rules_version > RULES_VERSION:
+                raise Diverged(f"slot {slot} was written by a later release of concoord_ray: install that release.")
+            if state.rules_version == RULES_0_1:
+                state.expiry_offset_ns = state.wall_ns - state.time_ns
+            state.rules_version, state.lead_ns, state.group_leads_ns = batch.rules_version, 0, {}
+            # Replicas may have restored different snapshots of a release that digests otherwise.
+            state.ran, state.compare_at_ns = {}, None
+        if batch.entropy:
+            state.entropy = batch.entropy
+        if batch.wall_ns:  # No-ops and stop-signs have no stamp.
+            self._stamped_slot = slot
+            state.set_clocks(batch)
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call."""
@@ -269,7 +275,10 @@ class StateMachine:
         calls.applied = Applied()
         applied.next_slot, applied.time_ns, applied.waiters = state.next_slot, state.time_ns, state.n_parked
         applied.last_token, applied.wall_ns = state.last_token, state.wall_ns
-        applied.compare_at_ns = state.compare_at_ns
+        applied.compare_at_ns, applied.uncompared_slot = state.compare_at_ns, state.uncompared_slot
+        applied.last_copy = state.last_copy
+        if state.other_states:
+            applied.differences = digests.differences(state)
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
@@ -310,18 +319,19 @@ class StateMachine:
             self._run_ready(None)
             applied.quarantined = self.quarantined
 
-    def _digest_state(self, *, samples_all: bool) -> None:
-        """Digest the state at this slot. Other replicas must reach the same digest at the same slot."""
+    def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
+        """Digest states after a slot. Now and then, also forget what was noted of objects and classes that are gone."""
         state = self.state
         self.calls.marker.entry = AFTER_ENTRIES
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.calls):
-            report = checkpoint(state, samples_all=samples_all)
-        if state.rules_version == RULES_VERSION:
-            # Else the replicas may have begun with snapshots that list other objects as due.
-            self.calls.applied.digests.append(report)
-
-    # Entries.
+            digests.digest_states(state, batch, self.calls.applied, samples_all=samples_all)
+        if samples_all:
+            state.other_replies = {each: it for each, it in state.other_replies.items() if state.objects.info(each)}
+        if samples_all and state.by_state:
+            in_use = state.objects.library.codes
+            state.by_state = {each: it for each, it in state.by_state.items() if each in in_use or it.methods}
+            self.calls.applied.notes = self.copies.notes()
 
     def _apply_entry(self, entry: Entry) -> None:
         """Execute the command of an entry, unless its session shows that it was executed before (Rule R2)."""
@@ -401,6 +411,14 @@ class StateMachine:
             calls.after_method(session, entry.seq, Owner(session.id, command.owner).scope)
         if state.objects.has_waiting():
             self._run_ready(command.object_id if type(command) is Call else None)
+
+    def _create(self, session: Session, seq: int, command: Create) -> Answer:
+        self.copies.declare(command)
+        return self._lifecycle.create(session, seq, command)
+
+    def _upgrade(self, _session: Session, _seq: int, command: Upgrade) -> Answer:
+        self.copies.declare(command)
+        return self._lifecycle.upgrade(command)
 
     # Calls of methods.
 
@@ -535,9 +553,6 @@ class StateMachine:
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
             effects = ReadEffects(self.calls, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
-            record = state.objects.record(command.object_id)
-            if record is not None and command.method not in record.reads and command.method in record.info.methods:
-                record.reads += (command.method,)
             try:
                 result = state.objects.call(context, command)
             except MissingCode as error:
@@ -584,7 +599,8 @@ class StateMachine:
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, calls, skip)
         calls.applied.quarantined = self.quarantined
-        calls.applied.replied = [each.digests for each in state.unchecked.values()]
+        calls.applied.digests = [each.digests for each in state.unchecked.values()]
+        calls.applied.notes = self.copies.notes()
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 

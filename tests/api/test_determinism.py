@@ -850,3 +850,5 @@ def test_an_unknown_option_is_refused() -> None:
     policy: Determinism = wrong
     with pytest.raises(concoord.ConfigurationError, match="determinism='maybe'"):
         concoord.replicated(determinism=policy)(Clock)
+    with pytest.raises(concoord.ConfigurationError, match="replicate='maybe'"):
+        concoord.replicated(replicate=wrong)(Clock)

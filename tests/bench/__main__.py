@@ -86,6 +86,9 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
     sync, bare = sync.remote(), bare.remote()
     hits = concoord.Counter.options(ensemble="bench").remote()
     loop = asyncio.new_event_loop()
+    own: list[Any] = [type(name, (BareSync,), {}) for name in ("Repeated", "Copied")]
+    repeated = concoord.replicated(ensemble="bench")(own[0]).remote()
+    copied = concoord.replicated(ensemble="bench", replicate="state")(own[1]).remote()
 
     async def one() -> None:
         await hits.increment.aio()
@@ -99,6 +102,8 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
             "sync Ray actor": lambda: ray.get(sync.increment.remote()),
             "direct call": hits.increment,
             "direct call, @readonly": hits.getvalue,
+            "direct call, a user's class": repeated.increment,
+            "direct call, replicated by state": copied.increment,
             ".aio()": lambda: loop.run_until_complete(one()),
             ".remote()": lambda: ray.get(hits.increment.remote()),
         },
@@ -117,6 +122,7 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
             by_clients.setdefault(name, {})[clients] = 1 / samples.quantile(0.5)
     loop.close()
     targets = {"direct call": 0.5, "direct call, @readonly": 0.42, ".remote()": 0.85}
+    targets |= {"direct call, a user's class": 0.55, "direct call, replicated by state": 1.1}
     found = rows(alone, _BARE, targets)
     named = {f"{name}, 1,000 at once": samples for name, samples in together.items()}
     goals = {".aio(), 1,000 at once": 9.0, ".remote(), 1,000 at once": 3.0}

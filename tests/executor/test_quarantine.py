@@ -1,14 +1,12 @@
-"""User code that crashes, hangs, diverges or cannot be loaded, in real executor processes: it costs one object."""
+"""User code that crashes, hangs or cannot be loaded, in real executor processes: it costs one object."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ctypes
 import functools
 import gc
 import importlib
-import math
 import os
 import shutil
 import signal
@@ -109,10 +107,6 @@ class Buggy:
 
     def churn(self) -> int:
         return len([[each] for each in range(300_000)])
-
-    def diverge(self) -> int:
-        self.total += os.getpid()
-        return os.getpid()
 
     def drain(self, size: int) -> bytes:
         self.total = -1
@@ -341,9 +335,12 @@ def test_a_result_that_is_too_large_says_that_the_method_ran(here: Members) -> N
 
 
 @SLOW
-def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
+def test_a_getstate_that_crashes_does_not_stop_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.replication.service.Service._propose_comparison", lambda *_: None)
+    monkeypatch.setattr("concoord_ray.replication.service.Service.checked_slot", property(lambda it: it.applied_slot))
     with members(**QUICK) as here, others_unharmed(here):
         bad = here.create(Buggy).object_id
+        call(here, bad, "arm", "nothing")  # Else the comparison after a method's first call would crash first.
         call(here, bad, "arm", "getstate")
         assert "crashed" in here.state(load=True).state.unreadable[bad]
         until(lambda: quarantined(here) == [{bad}])
@@ -415,72 +412,6 @@ def test_objects_that_cannot_be_pickled_do_not_keep_replicas_from_being_replaced
         here.client.call(upgrading(spoilt[0], Mended))
         assert call(here, spoilt[0], "show") == ([1, 2], None)
         assert len(call(here, large, "get", "a")) == 2 << 20
-
-
-@SLOW
-def test_followers_that_answer_differently_get_the_state_that_has_answered() -> None:
-    with members(replicas=3, **QUICK) as here, others_unharmed(here):
-        bad = here.create(Buggy).object_id
-        until(lambda: min(here.applied_slots()))
-        told, slot = call(here, bad, "diverge"), max(here.applied_slots())
-        for index in range(3):
-            until(lambda: here.roles[Role.REPLICA, index]._service.checked_slot >= slot)  # noqa: B023
-            assert here.state(index, load=True).objects.instance(here.ensemble, bad).total == told
-        assert {note.subject for each in here.directory().members for note in each.divergences} == {"Buggy.diverge"}
-        here.stop(Role.REPLICA, leader_of(here))
-        assert call(here, bad, "read") == told
-
-
-@SLOW
-def test_an_orderly_stop_leaves_no_answer_unchecked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.roles.replica._CATCH_UP_S", PATIENCE_S)
-    with members(replicas=2, storage=str(tmp_path), **QUICK) as here:
-        bad, index = here.create(Buggy).object_id, leader_of(here)
-        until(lambda: min(here.applied_slots()) and not here.roles[Role.REPLICA, index]._service._compare_at_ns)
-        monkeypatch.setattr("concoord_ray.replication.service._DIGESTS_WAIT_S", math.inf)
-        told, roles = call(here, bad, "diverge"), [here.roles[Role.REPLICA, each] for each in range(2)]
-
-        async def stop() -> None:
-            slot = max([role.stop_serving() for role in roles])
-            assert not roles[index]._service._take_replied()
-            await asyncio.gather(*(role.save(slot) for role in roles))
-
-        here._run(stop())
-        for each in range(2):
-            here.stop(Role.REPLICA, each)
-        here.start(Role.REPLICA, 1 - index)
-        assert call(here, bad, "read") == told
-
-
-class Ports:
-    def __init__(self) -> None:
-        self.free = set(range(9000, 9020))
-
-    def take(self) -> int:
-        return self.free.pop()
-
-    def give(self, port: int) -> None:
-        self.free.add(port)
-
-
-@SLOW
-@pytest.mark.parametrize("replicas", [1, 3])
-def test_objects_that_all_replicas_replay_differently_are_quarantined(replicas: int) -> None:
-    with members(replicas=replicas, **QUICK) as here, others_unharmed(here):
-        pools = [here.create(Ports).object_id for _ in range(2)]
-        for pool in pools:
-            for port in [call(here, pool, "take") for _ in range(3)]:
-                call(here, pool, "give", port)
-        for index in range(replicas):
-            here.state(index)  # The set in this snapshot begins at 9000 again.
-        assert [call(here, pool, "take") for pool in pools] == [9003, 9003]
-        here.create(Counter)
-        here.restart(Role.REPLICA)
-        for pool in pools:
-            with pytest.raises(Quarantined, match=r"Ports\.take answers differently.*order of a set"):
-                call(here, pool, "take")
-        with pytest.raises(Quarantined, match=r"stays quarantined.*Ports\.take answers differently"):
-            here.client.call(Resume(pools[0]))
 
 
 # The leader is lost.

@@ -326,7 +326,7 @@ def test_the_clocks_of_a_replica_do_not_reach_a_snapshot_an_upgrade_or_a_compari
             machine.apply_batch(machine.next_slot, Batch(0, 0, (), rules_version=RULES_VERSION, compares=True))
     first, second = (machine.take_applied().digests for machine in log.machines)
     assert first == second
-    assert first[0].objects
+    assert expiring in first[0].states
 
 
 class Fickle:

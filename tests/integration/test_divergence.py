@@ -48,7 +48,7 @@ def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_
     books.summary()
 
     def notes() -> list[str]:
-        return [each for each in ensemble.status().notes if "diverged" in each]
+        return [each for each in ensemble.status().notes if "replicated by state" in each]
 
     leader = ensemble.status().leader
     assert leader is not None
@@ -64,4 +64,4 @@ def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_
     faults.wait_ready()
     note, *others = notes()
     assert others == []
-    assert "Books.mark of object" in note
+    assert "different states after Books.mark" in note

@@ -93,4 +93,4 @@ def test_the_classes_answer_as_the_plain_ones_on_ray(
     compare(installed, load, [lambda: concoord.backup(tmp_path / "backup", name), fail_over, restart], name)
     status = concoord.status(name)
     assert not status.quarantined
-    assert not [note for note in status.notes if "diverged" in note or "incomplete" in note]
+    assert not [note for note in status.notes if "different states" in note or "incomplete" in note]

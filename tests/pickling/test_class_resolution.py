@@ -221,10 +221,10 @@ def stored(client: Client, table: int, key: Any) -> int:
 class _Log(RestoredLog):
     """Compares replies as bytes, since they have handles, and restores now and then."""
 
-    def decide(self, *entries: Entry) -> Any:
+    def decide(self, *entries: Entry, **fields: Any) -> Any:
         if self._slot % 10 == 3:
             self.restore()
-        return Log.decide(self, *entries)
+        return Log.decide(self, *entries, **fields)
 
 
 def test_a_stored_object_lives_until_nothing_refers_to_it() -> None:

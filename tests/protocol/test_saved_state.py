@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.errors import StorageCorrupt
-from concoord_ray.protocol.commands import NOOP, FaultRecord, ReplyDigests
+from concoord_ray.protocol.commands import NOOP, FaultRecord, SlotDigests
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState, value_with
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
@@ -24,7 +24,7 @@ def test_segments_may_overlap_but_leave_no_gap_and_belong_to_one_ensemble() -> N
 
 def test_a_cut_keeps_the_fault_records_and_digests_of_the_slots_before_it() -> None:
     old, blamed, late = (FaultRecord((1,), "it", "crashed", slot, answered_below=8) for slot in (4, 5, 6))
-    digests = ReplyDigests(5, {1: 50}, {}), ReplyDigests(6, {1: 60}, {})
+    digests = SlotDigests(5, {1: 50}, {}), SlotDigests(6, {1: 60}, {})
     for last, added in (
         (value_with((late,), digests[1:]), ()),
         (value_with((), digests), (value_with((), digests[:1]),)),

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Progress
-from concoord_ray.protocol.commands import OUTSIDE_LOG, Batch, FaultKind, FaultRecord, ReplyDigests, encode_message
+from concoord_ray.protocol.commands import OUTSIDE_LOG, Batch, FaultKind, FaultRecord, SlotDigests, encode_message
 from concoord_ray.replication.snapshot_transfer import StateKeeping
 from tests.paxos.pieces import CONFIG, replica
 from tests.paxos.test_replica import decide, leader
@@ -25,9 +25,9 @@ RAISED = {"applied_below": 2, "checked_slots": 1, "raised": ((1, 1),)}
         ({"is_missing_code": True}, 1, {}, 0, {}),
         ({"slot": OUTSIDE_LOG}, 1, {}, 0, {"slot": 3, "entry": -1}),
         # An earlier leader may have answered the call. It has, if a later batch shows that it has executed the slot.
-        ({}, 3, {"applied_below": 1, "replied": (ReplyDigests(0, {}, {}),)}, 0.125, IN_DOUBT),
+        ({}, 3, {"applied_below": 1, "digests": (SlotDigests(0, {}, {}),)}, 0.125, IN_DOUBT),
         ({}, 3, RAISED, 0.125, KEPT),
-        ({}, 3, {"replied": (ReplyDigests(1, {}, {}),)}, 0.125, KEPT),
+        ({}, 3, {"digests": (SlotDigests(1, {}, {}),)}, 0.125, KEPT),
         ({"kind": FaultKind.REPLY}, 3, {}, 0.125, KEPT),
         ({"is_missing_code": True}, 3, {}, 0.125, KEPT),
         ({"kind": FaultKind.CONSTRUCTOR}, 3, RAISED, 0.125, {}),
@@ -56,3 +56,20 @@ def test_a_leader_with_a_fault_steps_down_only_for_a_sound_replica_that_has_pass
         state.tick(0.0)
         leads.append(one.is_leader)
     assert leads == [True, True, True, False]
+
+
+@pytest.mark.parametrize("contradicts", [False, True])
+def test_a_leaders_own_differences_are_due_together_once_it_has_executed_all_slots(contradicts: bool) -> None:
+    one = leader()
+    for _ in range(3):
+        decide(one, encode_message(Batch(0, 0, ())))
+    one.leader.adopted_below, one.truncation.applied_slot = 3, 2
+    state = StateKeeping(one, CONFIG)
+    state.tick(0.0)
+    states = tuple(replace(FAULT, objects=(each,), kind=FaultKind.STATE) for each in (1, 2, 3))
+    replies = tuple(replace(each, kind=FaultKind.REPLY) for each in states[:2] * contradicts)
+    state.fault_records.stopped_at(None, 0.0, states + replies)
+    assert (one.truncation.stopped_slot, state.fault_records.take_due(9.0)) == (1, ())
+    one.truncation.applied_slot = 3
+    assert state.fault_records.take_due(9.0) == (tuple(replace(each, **KEPT) for each in replies) or states)
+    assert state.fault_records.take_due(9.0) == ()

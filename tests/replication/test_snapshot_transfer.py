@@ -14,7 +14,6 @@ from concoord_ray.paxos.messages import Behind, Progress, SnapshotChunk, Snapsho
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import FaultRecord
-from concoord_ray.protocol.executor_results import DigestReport, Divergence, Reinstall
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 from concoord_ray.replication import snapshot_transfer
 from concoord_ray.replication.snapshot_transfer import (
@@ -348,8 +347,7 @@ class Following:
             self.state.obeyed([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
         if "stopped" in troubles:
             self.state.fault_records.stopped_at(FaultRecord((1,), "it", "crashed", 14), 0.0)
-        for slot in (15, 18) if "differs" in troubles else ():
-            self.state.receive(ONE, Reinstall(slot), 0.0)
+        self.state.differs_at = 15 if "differs" in troubles else 0
 
 
 @pytest.mark.parametrize(
@@ -366,8 +364,7 @@ def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
 ) -> None:
     one, data = Following(), encode_header(SnapshotHeader("here", above + 1))
     one.state.go_on_from(encode_header(SnapshotHeader("here", 19)), 0.0)
-    one.state.reached(report := DigestReport(9, (), b"before the repair"), 0.0)
-    assert (one.tick(0.0), one.state.install, one.state.wants_trial) == ([(ONE, report)] * 2, None, True)
+    assert (one.tick(0.0), one.state.install, one.state.wants_trial) == ([], None, True)
     one.suffer(troubles)
     assert one.tick(9.0) == [(asked, SnapshotPull(above, -1, 0))]
     assert one.state.has_work == one.replica.truncation.is_wrong == (troubles == "out of step")
@@ -377,16 +374,6 @@ def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
     assert (one.state.wants_trial, one.replica.election.is_barred) == (False, False)
     one.replica.election.leader = OTHER
     assert one.tick(99.0) == []
-
-
-def test_the_pause_between_repairs_doubles_up_to_ten_minutes() -> None:
-    one, now_s = Following(), 0.0
-    for pause_s in (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600):
-        one.suffer("differs")
-        one.state.go_on_from(encode_header(SnapshotHeader("here", 15)), now_s)
-        one.suffer("differs")
-        now_s += pause_s
-        assert [len(one.tick(each)) for each in (now_s - 0.1, now_s)] == [0, 1]
 
 
 @pytest.mark.parametrize("trouble", ["lags", "stopped"])
@@ -399,14 +386,6 @@ def test_a_follower_offers_only_a_state_that_it_will_soon_have_and_says_if_it_ca
     assert one.state.has_work
     one.state.failed("a generator", [fault, fault], 0.0)
     assert one.tick(0.0) == [(OTHER, of_no_use(14)), (OTHER, SnapshotComing(13)), (OTHER, of_no_use(13)), (ONE, fault)]
-
-
-def test_the_first_note_on_each_of_the_last_eight_subjects_is_kept_and_may_be_amended() -> None:
-    state = Following().state
-    for subject in "abcdefghi":
-        for slot, text in ((1, "first"), (1, "amended"), (2, "later")):
-            state.receive(ONE, Divergence(slot, subject, text), 0.0)
-    assert state.divergences == {subject: Divergence(1, subject, "amended") for subject in "bcdefghi"}
 
 
 def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:

@@ -44,9 +44,9 @@ class RecordedLog(Log):
 
     def decide(self, *entries: Entry) -> list[Reply]:
         self.time_ns += SECOND_NS
-        replied = tuple(self.applied.replied)
+        digests = tuple(self.applied.digests)
         self.values.append(
-            encode_message(Batch(self.time_ns, self.time_ns, entries, rules_version=RULES_VERSION, replied=replied))
+            encode_message(Batch(self.time_ns, self.time_ns, entries, rules_version=RULES_VERSION, digests=digests))
         )
         return super().decide(*entries)
 

@@ -17,6 +17,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Outcome
 from concoord_ray.protocol.messages import NotLeader, Reply
 from concoord_ray.replication.service import Service
+from concoord_ray.replication.state_copies import Copies
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.roles.wire import decode
@@ -57,6 +58,7 @@ class FakeSupervisor:
     wants_snapshot = False
     used_bytes = 0
     fault = stuck_slot = None
+    differences, copies = (), Copies()
 
     def execute(self, *_: object) -> None: ...
 

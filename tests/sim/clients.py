@@ -58,6 +58,7 @@ def check_received(call: PendingCall, ending: Ending) -> None:
         and ending.seq > 0
         and ending.outcome != Outcome.REFUSED
         and not call.flags & AWAITS_LOSS
+        and not Process.current.watch.is_random
     ):
         Process.current.watch.once.received((ending.session, ending.seq), ending.payload)
 

@@ -18,6 +18,7 @@ from concoord_ray.roles.member_directory import Boot
 from tests.sim.process import Process
 
 _IDLE = Position(0, 0, 0, 0, "", FaultKind.OTHER, False)
+_decode = msgspec.msgpack.Decoder(list[ExecutorRequest]).decode
 
 
 class SimulatedExecutor:
@@ -25,16 +26,15 @@ class SimulatedExecutor:
 
     #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
     running: ClassVar[SimulatedExecutor | None] = None
-    #: The number of the interpreter whose user code runs now. A fork has the number of its parent.
-    interpreter: ClassVar[int] = 0
-    _interpreter: int
+    #: The source of ``chance``. Each execution of a request has its own, which the rebuilding of a fork repeats.
+    rng: ClassVar[random.Random] = random.Random(0)
 
     def __init__(self, receiver: Any) -> None:
         self.pid = 0
         self.is_open = True
         self._receiver = receiver
         self._process = Process.current
-        self._requests_so_far: list[ExecutorRequest] = []
+        self._requests_so_far: list[tuple[int, bytes]] = []
         self._handler: RequestHandler | None = None
         self._parent: SimulatedExecutor | None = None
         self._position = _IDLE
@@ -42,13 +42,11 @@ class SimulatedExecutor:
 
     def spawn(self, boot: Boot) -> None:
         self._boot = boot
-        self._interpreter = zlib.crc32(f"{self._process.member}/{self._process.host.scheduler.now_ns}".encode())
         self._process.executor = self._own_handler().machine
 
     def fork(self) -> SimulatedExecutor:
         copy = type(self)(self._receiver)
         copy._boot, copy._requests_so_far, copy._parent = self._boot, self._requests_so_far.copy(), self
-        copy._interpreter = self._interpreter
         self._process.call_later(0.001, self._deliver, [Forked(1)])
         return copy
 
@@ -62,7 +60,7 @@ class SimulatedExecutor:
         self._process.call_later(self._process.lag_s(), self._deliver, responses)
 
     def stream(self, requests: Iterable[ExecutorRequest]) -> None:
-        sent = msgspec.msgpack.decode(msgspec.msgpack.encode(list(requests)), type=list[ExecutorRequest])
+        sent = msgspec.msgpack.encode(list(requests))
         self._process.call_later(self._process.lag_s(), self._handle, sent)
 
     def stop_here(self, *, hangs: bool) -> None:
@@ -90,27 +88,25 @@ class SimulatedExecutor:
     kill_all = kill
 
     def _own_handler(self) -> RequestHandler:
-        SimulatedExecutor.interpreter = self._interpreter
         if self._handler is None:
             self._handler = RequestHandler(self._boot.ensemble, self._boot.config)
-            for request in self._requests_so_far:
-                self._handler.handle(request, lambda _: None)
+            for seed, requests in self._requests_so_far:
+                _run(self._handler, seed, requests)
             self._process.executor = self._handler.machine
             self._process.executor.is_watched = True
         return self._handler
 
-    def _handle(self, requests: list[ExecutorRequest]) -> None:
+    def _handle(self, requests: bytes) -> None:
         if not self.is_open:
             return
         if self._process.stalled is not None:
             self._process.stalled.append(partial(self._handle, requests))
             return
         handler = self._own_handler()
-        responses: list[ExecutorResponse] = []
-        self._requests_so_far += requests
+        seed = zlib.crc32(f"{self._process.member}/{self._process.host.scheduler.events}".encode())
+        self._requests_so_far.append((seed, requests))
         SimulatedExecutor.running = self
-        for request in requests:
-            handler.handle(request, responses.append)
+        responses = _run(handler, seed, requests)
         SimulatedExecutor.running = None
         if self._position is _IDLE:
             self._process.call_soon_threadsafe(self._deliver, responses)
@@ -123,9 +119,17 @@ class SimulatedExecutor:
                 self._receiver(self, response)
 
 
-def quirk(text: str) -> int:
-    """Return 0, or for one text in ten 1. Which texts those are depends on the interpreter."""
-    return int(random.Random(f"{SimulatedExecutor.interpreter}/{text}").random() < 0.1)
+def _run(handler: RequestHandler, seed: int, requests: bytes) -> list[ExecutorResponse]:
+    responses: list[ExecutorResponse] = []
+    SimulatedExecutor.rng = random.Random(seed)
+    for request in _decode(requests):
+        handler.handle(request, responses.append)
+    return responses
+
+
+def chance(choices: int) -> int:
+    """Return a number below ``choices`` that no other execution of the same call can know."""
+    return SimulatedExecutor.rng.randrange(choices)
 
 
 def strike(bug: str, chance: float) -> None:

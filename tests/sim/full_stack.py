@@ -32,6 +32,7 @@ from tests.sim.network import size_and_checksum
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
+from tests.sim.state_workload import StateScripts
 from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
 from tests.sim.work_queue_workload import WorkScripts
@@ -54,6 +55,7 @@ class FullStack(Cluster[Life]):
         self.network = self._tcp
         self.record = Record()
         self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FICKLE)
+        self.watch.is_random = scenario.kind in (Kind.FICKLE, Kind.STATE)
         self.watch.compared.replicas = scenario.config.replicas if scenario.is_calm else 0
         self.is_winding_down = False
         self._registry_hosts = [self.world.host(f"registry{index}") for index in range(scenario.config.registries)]
@@ -291,6 +293,7 @@ class FullStack(Cluster[Life]):
             Kind.BUGS: BugScripts,
             Kind.FLAKY: FlakyScripts,
             Kind.FICKLE: FickleScripts,
+            Kind.STATE: StateScripts,
             Kind.KEYS: KeyScripts,
             Kind.STALLS: BugScripts,
             Kind.CLOCKS: ExpiryScripts,

@@ -9,7 +9,7 @@ import io
 import math
 import pickle
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -39,8 +39,8 @@ from concoord_ray.paxos.messages import (
     following_view,
     ordinal_of,
 )
-from concoord_ray.protocol.commands import FaultRecord, Outcome, decode_refusal
-from concoord_ray.protocol.executor_results import DigestReport
+from concoord_ray.protocol.commands import FaultRecord, Outcome, SlotDigests, decode_refusal
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.runtime.context import Primitive
@@ -450,8 +450,6 @@ class ExactlyOnce:
 
 def _comparable(payload: bytes) -> bytes:
     """Return a reply as it can be compared. After a snapshot, the package's records share other strings than before."""
-    if payload.endswith((b"~0", b"~1")):  # A number that ``Fickle`` has drawn.
-        return payload[:-1]
     if payload[:1] != b"\x80" or not (b"ObjectInfo" in payload or b"concoord_ray.protocol.tags" in payload):
         return payload
     pickler = pickle.Pickler(unshared := io.BytesIO())
@@ -471,12 +469,12 @@ class GrantsOnlyToWaiters:
 
 
 class ComparedInTime:
-    """After a call to an object of a user's class, the replicas compare that object (Rule R16).
+    """After a call to an object of a user's class, the replicas compare that object (Rule R25).
 
-    Without faults the leader has every replica's digest within ``LIMIT_S``. With faults, a digest is taken in the end.
+    Without faults every replica has checked the leader's digest within ``LIMIT_S``. With faults, one does in the end.
     """
 
-    LIMIT_S = 2.0
+    LIMIT_S = 0.4
 
     def __init__(self) -> None:
         #: In a run without faults, the number of replicas. Otherwise 0.
@@ -484,29 +482,20 @@ class ComparedInTime:
         #: When each (object, slot) was first executed, and those that still wait for their comparison.
         self._called_at_s: dict[tuple[int, int], float] = {}
         self.waiting: set[tuple[int, int]] = set()
-        self._reporters: dict[int, set[Member]] = {}
+        self._checkers: dict[int, set[Member]] = {}
 
     def called(self, object_id: int, slot: int, now_s: float) -> None:
         if (object_id, slot) not in self._called_at_s:
             self._called_at_s[object_id, slot] = now_s
             self.waiting.add((object_id, slot))
 
-    def digested(self, report: DigestReport) -> None:
-        """Record that an executor has made a report."""
-        if not self.replicas:
-            self._covered(report)
-
-    def received(self, by: Member, report: DigestReport, now_s: float) -> None:
-        """Record that the leader has a replica's report."""
+    def checked(self, by: Member, logged: SlotDigests, now_s: float) -> None:
+        """Record that an executor has come to the leader's digests of a slot."""
         self.check(now_s)
-        reporters = self._reporters.setdefault(report.slot, set())
-        reporters.add(by)
-        if len(reporters) == self.replicas:
-            self._covered(report)
-
-    def _covered(self, report: DigestReport) -> None:
-        objects = {each.object_id for each in report.objects}
-        self.waiting = {call for call in self.waiting if call[0] not in objects or call[1] >= report.slot}
+        checkers = self._checkers.setdefault(logged.slot, set())
+        checkers.add(by)
+        if len(checkers) >= self.replicas:
+            self.waiting = {call for call in self.waiting if call[0] not in logged.states or call[1] > logged.slot}
 
     def check(self, now_s: float, *, is_over: bool = False) -> None:
         for call in sorted(self.waiting) if self.replicas or is_over else ():
@@ -536,8 +525,11 @@ class Watch:
         self.fault_records: dict[FaultRecord, None] = {}
         #: Whether user code fails by chance, so that replicas differ between a fault and its fault record.
         self.is_flaky = False
-        #: The answers of the object "fickle" that must stay true.
-        self.promised: list[str] = []
+        #: Whether methods are random, so that executions differ in their replies.
+        self.is_random = False
+        #: The answers that must stay true, by the name of their object; and the objects of which the log has a copy.
+        self.promised: dict[str, list[str]] = defaultdict(list)
+        self.copied: set[int] = set()
         #: The time when the end of each session was first seen.
         self.ended_sessions_ns: dict[int, int] = {}
 
@@ -606,6 +598,8 @@ class Watch:
         self.order.check(by, slot)
         self.decided(by, slot, value)
         self.epochs.passed(by, slot, value)
+        for copy in decode_outline(value).copies if self.is_random else ():
+            self.copied.update(copy.objects)
 
     def installed(self, by: Member, next_slot: int) -> None:
         """Record that a replica continues from a snapshot of everything below this slot."""
@@ -615,14 +609,16 @@ class Watch:
     def executed(self, by: Member, slot: int, value: bytes, replies: list[Reply], state: tuple[int, ...]) -> None:
         """Check a slot that an executor has applied, with these replies and this state."""
         digest = 0
-        for reply in replies:
+        for reply in () if self.is_random else replies:
             self.once.replied(by, reply)
             if not self.fault_records:  # A fault record may undo a call that one replica has answered.
                 self.once.check_refusal(by, reply)
             digest = zlib.crc32(
                 _comparable(reply.payload), zlib.crc32(repr((reply.session, reply.seq)).encode(), digest)
             )
-        self.execution.check(by, slot, value, 0 if self.is_flaky else zlib.crc32(repr(state).encode(), digest))
+        self.execution.check(
+            by, slot, value, 0 if self.is_flaky or self.is_random else zlib.crc32(repr(state).encode(), digest)
+        )
 
 
 def _ballot_of(vote: Promised | Accepted) -> Ballot:

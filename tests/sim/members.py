@@ -34,11 +34,9 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Tak
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, FaultRecord, encode_message
-from concoord_ray.protocol.executor_results import DigestReport, Divergence
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
-from concoord_ray.replication.divergence import Comparison
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
@@ -330,18 +328,6 @@ class CheckpointsAgree:
     """Replicas that execute the same log agree at every checkpoint, whatever they were restored from."""
 
 
-class WatchedComparison(Comparison):
-    """Fails the run if a comparison of states finds a difference."""
-
-    def add(self, replica: Member, report: DigestReport) -> tuple[list[Member], list[Divergence]] | None:
-        process = Process.current
-        process.watch.compared.received(replica, report, process.host.scheduler.now_s)
-        found = super().add(replica, report)
-        if found and not process.watch.is_flaky:
-            raise Broken(CheckpointsAgree(), f"{Process.current.member} found that the states differ")
-        return found
-
-
 _USERS_CLASSES = (Register.__name__, Clock.__name__)
 
 
@@ -361,9 +347,9 @@ class WatchedMachine(StateMachine):
         """The sessions that have not ended."""
         return tuple(self.state.sessions)
 
-    def apply_batch(self, slot: int, batch: Any, fault_records: Any = ()) -> None:
+    def apply_batch(self, slot: int, batch: Any, fault_records: Any = (), plan: Any = None) -> None:
         before = len(self.calls.applied.replies)
-        super().apply_batch(slot, batch, fault_records)
+        super().apply_batch(slot, batch, fault_records, plan)
         if not self.is_watched:
             return
         now = self.state
@@ -371,8 +357,12 @@ class WatchedMachine(StateMachine):
         for session in self.calls.applied.ended:
             self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
         self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
-        for report in self.calls.applied.digests:
-            self._watch.compared.digested(report)
+        for logged in batch.digests:
+            self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
+        self._watch.counts["copies made"] += self.calls.applied.copy is not None
+        self._watch.counts["mends"] += len(batch.mends)
+        if (now.other_states or self.calls.applied.rest_differs_at) and not self._watch.is_flaky:
+            raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {now.other_states or 'the rest'}")
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.calls.applied.replies[before:], state)
 
@@ -430,7 +420,6 @@ WATCHED: dict[Any, Any] = {
     Replica: WatchedReplica,
     StateMachine: WatchedMachine,
     Calls: WatchedCalls,
-    Comparison: WatchedComparison,
     ExecutorProcess: SimulatedExecutor,
     real_fault_of: _fault_of,
 }

@@ -28,6 +28,7 @@ from tests.sim.final_checks import (
     OnlyTheBugIsQuarantined,
     TimeFollowsTheClocks,
     UnpicklableIsQuarantined,
+    WhatWasToldStaysTrue,
 )
 from tests.sim.full_stack import FullStack
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
@@ -137,7 +138,7 @@ def _check_protocol(cluster: ProtocolOnly) -> None:
 def _check_compared(cluster: FullStack) -> None:
     """Check that the last calls are compared too, although the ensemble is quiet now."""
     invariant = cluster.watch.compared
-    for _ in range(round(invariant.LIMIT_S / _SLICE_S)):
+    for _ in range(round(cluster.scenario.patience_s / _SLICE_S)):
         if invariant.waiting:
             cluster.world.run(_SLICE_S)
     invariant.check(cluster.scheduler.now_s, is_over=True)
@@ -158,7 +159,8 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     EveryJobIsDoneOnce().check(operations)
     EveryKeyCountsOnce().check(operations)
     OnlyTheBugIsQuarantined().check(operations, cluster.watch)
-    AnswersStayTrue().check(operations)
+    AnswersStayTrue().check(operations, cluster.watch)
+    WhatWasToldStaysTrue().check(operations)
     NoReleaseIsRefused().check(operations)
     UnpicklableIsQuarantined().check(operations)
     outcome.counts["fault_records"] = len(cluster.watch.fault_records)

@@ -15,16 +15,18 @@ from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.service import Service
+from concoord_ray.replication.state_copies import Copies
+from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.state_machine import calls, quarantine, state_digests
+from concoord_ray.state_machine import calls, digests, quarantine, state_copies
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.reply_digests import SlotReplies
+from concoord_ray.state_machine.state_copies import StateCopies
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.idempotency_keys import WaitingKeys
+from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import EndedSessions
 from concoord_ray.threadingobject import (
@@ -391,18 +393,61 @@ def _skips_answered_calls(original: Any, self: QuarantineProposer, fault: Any) -
 # Comparisons of replicas.
 
 
-@mutant(SlotReplies, "faults", Kind.FICKLE, "AnswersStayTrue", seeds=10)
-def _trusts_the_replies(*_: Any) -> Any:
-    """Replies are not checked against the log."""
-    return ()
-
-
 @mutant(calls, "note_run", Kind.FULL, "ComparedInTime", seeds=8)
 def _overlooks_calls(*_: Any) -> None:
     """Replicas compare an object only after many slots."""
 
 
-@mutant(state_digests, "_DELAY_NS", Kind.FULL, "ComparedInTime", seeds=20)
+@mutant(digests, "_SHORTEST_PAUSE_NS", Kind.FULL, "ComparedInTime", seeds=20)
 def _compares_late() -> int:
     """Replicas compare an object too long after a call."""
-    return 2_100_000_000
+    return 500_000_000
+
+
+@mutant(digests, "differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
+def _blames_replies_alone(original: Any, state: Any) -> Any:
+    """Another reply with the same state counts as a difference."""
+    for object_id, fault in state.other_replies.items():
+        digests.note_difference(state, object_id, fault.slot)
+    return original(state)
+
+
+# Replication by state.
+
+_TOLD = "WhatWasToldStaysTrue"
+
+
+@mutant(StateCopies, "_remove_dependent", Kind.STATE, f"{_TOLD} CheckpointsAgree ExactlyOnce", seeds=20, weekly=False)
+def _logs_no_answers(*_: Any) -> Any:
+    """The answers are neither held back nor part of the copy."""
+    return []
+
+
+@mutant(Copies, "executed", Kind.STATE, _TOLD, seeds=60)
+def _answers_early(original: Any, self: Copies, applied: Any) -> None:
+    """Replies are sent before their copy is decided."""
+    self.released += applied.held
+    original(self, applied)
+
+
+@mutant(Supervisor, "_has_own_copy", Kind.STATE, f"{_TOLD} CheckpointsAgree Liveness", seeds=60)
+def _saves_unsettled(self: Supervisor) -> bool:
+    """Standbys and snapshots have copies that are not decided."""
+    return False
+
+
+@mutant(Calls, "_note_draw", Kind.STATE, "CheckpointsAgree Linearizable MutualExclusion NothingIsLeftHeld", seeds=100)
+def _shifts_tokens(self: Calls) -> None:
+    """The tokens of other objects depend on how many a copied group has drawn on this replica."""
+
+
+@mutant(KeyTable, "replace_since", Kind.STATE, f"{_TOLD} CheckpointsAgree", seeds=60)
+def _keeps_own_results(*_: Any) -> None:
+    """Each replica stores its own result for an idempotency key."""
+
+
+@mutant(state_copies, "_without_none", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20)
+def _loses_timers(original: Any, references: Any) -> Any:
+    """A copy lacks the timers and timeouts of its group."""
+    references.alarms = []
+    return original(references)

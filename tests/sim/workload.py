@@ -92,7 +92,8 @@ Script = Generator[Step, Any, None]
 
 
 @functools.cache
-def _create(cls: type, name: str, get_if_exists: bool, *args: Any) -> Create:
+def creation(cls: type, name: str, get_if_exists: bool, *args: Any) -> Create:
+    """Return the command that creates an object."""
     by_reference = pickle.dumps(cls)  # By value, cloudpickle gives a class another id in every process.
     return Create(
         name, get_if_exists, cls.__name__.encode(), cls.__name__, by_reference, method_flags(cls),
@@ -368,7 +369,7 @@ class Scripts:
 
     def _find(self, name: str, object_name: str, cls: type, args: tuple[Any, ...]) -> Script:
         while object_name not in self._ids:
-            create = replace(_create(cls, object_name, True, *args), is_family=object_name in self.families)
+            create = replace(creation(cls, object_name, True, *args), is_family=object_name in self.families)
             create = replace(create, idle_ttl_s=self.idle_ttl_s if create.is_family else None)
             found = yield Ask(name, f"name {object_name}", "create", (True,), create)
             if isinstance(found, int):
@@ -445,7 +446,7 @@ class Scripts:
             found = yield Ask(name, place, "lookup", (), Lookup(object_name), readonly=True)
         else:
             get_if_exists = choice < 0.8
-            create = _create(Counter, object_name, get_if_exists)
+            create = creation(Counter, object_name, get_if_exists)
             found = yield Ask(name, place, "create", (get_if_exists,), create)
         if isinstance(found, int):
             yield Ask(name, "passing objects", "increment", (), Call(found, "increment", name, b""))

@@ -94,10 +94,10 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        crowded, replied = self.applied.crowded, tuple(self.applied.replied)
+        crowded, digests = self.applied.crowded, tuple(self.applied.digests)
         now_ns = self.time_ns
         batch = encode_message(
-            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, rules_version=RULES_VERSION, replied=replied)
+            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, rules_version=RULES_VERSION, digests=digests)
         )
         outcomes = []
         for machine in self.machines:

@@ -20,12 +20,12 @@ class RestoredLog(Log):
         super().__init__()
         self.batches: list[bytes] = []
 
-    def decide(self, *entries: Entry) -> list[Reply]:
+    def decide(self, *entries: Entry, **fields: Any) -> list[Reply]:
         raised = tuple((each.slot, each.objects[0]) for each in self.applied.raised)
         stamped = Batch(
-            self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, rules_version=RULES_VERSION
+            self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, rules_version=RULES_VERSION, **fields
         )
-        batch = encode_message(replace(stamped, applied_below=len(self.batches), replied=tuple(self.applied.replied)))
+        batch = encode_message(replace(stamped, applied_below=len(self.batches), digests=tuple(self.applied.digests)))
         outcomes = []
         for machine in self.machines:
             machine.apply(len(self.batches), batch)
@@ -47,9 +47,9 @@ class RestoredLog(Log):
 class AlwaysRestoredLog(RestoredLog):
     """Restores the second state machine before every slot."""
 
-    def decide(self, *entries: Entry) -> list[Reply]:
+    def decide(self, *entries: Entry, **fields: Any) -> list[Reply]:
         self.restore()
-        return super().decide(*entries)
+        return super().decide(*entries, **fields)
 
 
 def comparable(replies: list[Reply]) -> list[tuple[int, int, str]]:

@@ -45,7 +45,6 @@ from concoord_ray.protocol.families import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.reports import decode_uses
 from concoord_ray.state_machine.quarantine_modes import freeze
-from concoord_ray.state_machine.state_digests import begin_anew
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.object_table import refuse
 from tests.state_machine.log import (
@@ -339,7 +338,7 @@ def test_idle_keys_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None
     client.ask(Acknowledge(), (1, client.seq))
     assert [len(idle(log, seconds)) for seconds in (9, 1)] == [300, 100]
     log.pass_time(1e-9)
-    begin_anew(log.machines[0].state)  # As the next comparison of the replicas does.
+    log.machines[0].state.ran.clear()  # As the next comparison of the replicas does.
     assert (names(log), log.applied.next_deadline_ns) == (["all"], None)
     assert len(log.machines[0].snapshot()) < before + 20
 
@@ -464,6 +463,22 @@ def test_a_key_that_becomes_idle_among_kept_calls_can_be_resumed(log: JudgedLog,
     assert idle(log, 12) == []
     log.replay_with_fault(key, slot)
     assert (result(client.ask(Resume(key))), log.quarantined()) == (None, set())
+    assert idle(log, 12) == []
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_a_key_that_expires_among_kept_calls_and_is_called_again_gets_its_next_object(
+    log: JudgedLog, client: Client, is_upgraded: bool
+) -> None:
+    ask(client, workers := family(client, Worker, idle_ttl_s=8), 1, "add")
+    key, slot = id_of(log, "all[1]"), len(log.batches)
+    ask(client, workers, 1, "add")
+    assert idle(log, 12) == []
+    assert ask(client, workers, 1, "add", 5) == 5
+    log.replay_with_fault(key, slot)
+    client.ask(upgrading(workers, Fixed) if is_upgraded else Resume(key))
+    assert (log.quarantined(), names(log)) == (set(), ["all", "all[1]"])
+    assert log.machines[1].objects[id_of(log, "all[1]")].instance.total == (500 if is_upgraded else 5)
     assert idle(log, 12) == []
 
 

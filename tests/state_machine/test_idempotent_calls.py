@@ -339,7 +339,7 @@ def test_replicas_do_not_compare_the_result_of_a_readonly_method(log: Log, clien
         machine.apply_batch(machine.next_slot, batch)
         first, second = map(result, machine.take_applied().replies)
         assert first == second
-    assert log.machines[0].state.unchecked == {}
+    assert not any(each.digests.by_object for each in log.machines[0].state.unchecked.values())
 
 
 def test_a_handle_in_a_result_belongs_to_the_ensemble_that_the_state_has_moved_to(log: Log, client: Client) -> None:

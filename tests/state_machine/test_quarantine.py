@@ -45,8 +45,8 @@ BOTH_KINDS = pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], 
 
 
 class JudgedLog(AlwaysRestoredLog):
-    def decide(self, *entries: Entry) -> list[Reply]:
-        before, replies = self.machines[0].quarantined, super().decide(*entries)
+    def decide(self, *entries: Entry, **fields: Any) -> list[Reply]:
+        before, replies = self.machines[0].quarantined, super().decide(*entries, **fields)
         untold = set(self.machines[0].quarantined) ^ set(before if (told := self.applied.quarantined) is None else told)
         assert {each.method for each in untold} <= {"restore()"}, "only a copy that awaits its Resume is not reported"
         return replies
@@ -143,10 +143,11 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
     [
         ({}, False, "no longer waiting. Give it fixed code with concoord.upgrade('bad',"),
         ({"answered_below": 9}, False, "in slots 3 to 8, their changes are undone"),
-        ({"kind": FaultKind.REPLY}, True, "All answered calls are kept. The usual causes"),
+        ({"kind": FaultKind.REPLY}, True, "All answered calls are kept. If a library"),
         ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),
         ({"keeps_calls": True}, True, "put back what is missing"),
         ({"entry": AFTER_ENTRIES}, False, "no longer waiting"),
+        ({"entry": AFTER_ENTRIES, "method": "__setstate__"}, True, "no longer waiting"),
     ],
 )
 def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to_do(
@@ -406,6 +407,7 @@ def test_a_quarantine_lasts_while_its_own_kept_call_ends_otherwise_than_its_call
     bad, other, slot = client.create(Fickle), client.create(Fickle), len(log.batches)
     for each, variable in ((bad, "NO_STEP"), (other, "OTHER_STEP"), (bad, "OWN_STEP")):
         client.call(each, "step", variable)
+    log.decide(compares=True)
     log.pass_time(1)
     log.replay_with_fault(bad, slot)
     monkeypatch.setenv("OTHER_STEP", step)

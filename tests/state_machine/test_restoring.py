@@ -145,7 +145,7 @@ def test_container_subclasses_that_can_be_restored_are_in_snapshots(
 ) -> None:
     client.call(holder, "make", Sound)
     log.restore()
-    assert client.call(holder, "count") == 1
+    assert log.machines[1].objects[holder].instance.count() == 1
 
 
 _INSTALLED = """

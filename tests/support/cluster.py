@@ -52,7 +52,9 @@ class Node:
         for slot, value in self._undone:
             self.executor.apply(slot, value)
         self._undone = []
-        service.executed(self.executor.take_applied(), now_s)
+        applied = self.executor.take_applied()
+        service.mending.differences = applied.differences
+        service.executed(applied, now_s)
         is_due = self._schedule.is_due(replica) and not service.state.is_wrong and not service.state.trials.failure
         if service.state.wants_snapshot or service.state.wants_trial or is_due:
             self._take_snapshot(now_s)

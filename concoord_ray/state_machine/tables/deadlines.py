@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from concoord_ray.runtime.context import Alarm, Waiter
@@ -56,6 +56,14 @@ class Deadlines:
         self._heap = []
         for each in live:
             self.set(each)
+
+    def remove(self, belongs: Callable[[Waiter | Alarm], bool]) -> list[Waiter | Alarm]:
+        """Remove and return some waiters and alarms, in the order in which they come due. They keep their deadlines."""
+        found = sorted(timer for timer in self._heap if belongs(timer.of))
+        if orders := {timer.order for timer in found}:
+            self._heap = [timer for timer in self._heap if timer.order not in orders]
+            heapq.heapify(self._heap)
+        return [timer.of for timer in found if timer.is_live]
 
     def set(self, of: Waiter | Alarm) -> None:
         """Add the deadline of a waiter or alarm, if it has one."""

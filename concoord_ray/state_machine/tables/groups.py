@@ -162,6 +162,8 @@ class Group:
     until_search: int = FIRST_SEARCH
     #: The ids of the objects that the last search found unreachable.
     unreached: tuple[int, ...] = ()
+    #: False if no session or deadline refers into the group, so that a copy of it need not search them all.
+    has_targets: bool = True
 
     @property
     def has_user_code(self) -> bool:
@@ -210,8 +212,6 @@ class Record:
     #: The values that the object's calls have put into caches of ``functools``, by ``CommandCache.version``; and
     #: by (version, "clears"), the ``CommandCache.clears`` for which they hold.
     caches: dict[Any, Any] | None = None
-    #: The ``@readonly`` methods that have run outside the log in this process. They are no part of the state.
-    reads: tuple[str, ...] = ()
     #: The wall time of its creation, and who has created it. They are only reported.
     created_ns: int = 0
     creator: Creator | None = None
@@ -269,9 +269,7 @@ class InboundReferences(NamedTuple):
 
         ``belongs`` selects the group's targets. The group's parked calls must have been answered already.
         """
-        frozen.alarms += filter(belongs, self.timers.live())
-        if frozen.alarms:
-            self.timers.reset([each for each in self.timers.live() if not belongs(each)])
+        frozen.alarms += self.timers.remove(belongs)
         for session in self.sessions.values():
             for scope, held in list(session.holdings.items()):
                 for primitive in list(filter(belongs, held)):

@@ -17,7 +17,8 @@ Invariants:
 
 from __future__ import annotations
 
-from bisect import bisect_right
+import dataclasses
+from bisect import bisect_right, insort
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import Context
@@ -157,8 +158,10 @@ class ObjectTable:
         record = self._objects.get(object_id)
         return None if record is None else record.info
 
-    def describe(self, command: DescribeObject, sessions: Iterable[Session]) -> bytes | Answer:
-        """Answer ``DescribeObject``."""
+    def describe(
+        self, command: DescribeObject, sessions: Iterable[Session], copies_of: Callable[[Group], str]
+    ) -> bytes | Answer:
+        """Answer ``DescribeObject``. ``copies_of`` says how a group is replicated by state."""
         info = self.info(command.object_id) if command.object_id else self.find(command.name)
         if info is None:
             return no_such_id(command.object_id) if command.object_id else no_such(command.name)
@@ -176,7 +179,7 @@ class ObjectTable:
                 raise
             fault = f"{type(error).__name__}: {text_of(error)}"
         report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault, failure)
-        return encode_message(report)
+        return encode_message(dataclasses.replace(report, replicated_by_state=copies_of(record.group)))
 
     def other_origin(self, name: str, origin: str) -> str:
         """Check whether the class ``origin``, as "module.Class", may be a version of the class of the object ``name``.
@@ -278,7 +281,7 @@ class ObjectTable:
 
     def _enter(self, record: Record) -> Record:
         info, record.created_ns = record.info, self._effects.wall_ns
-        self._ids.append(info.object_id)
+        insort(self._ids, info.object_id)
         self._objects[info.object_id] = record.group.objects[info.object_id] = record
         if info.name is not None:
             self._names[info.name] = info.object_id
@@ -697,6 +700,16 @@ class ObjectTable:
         for object_id in group.objects:
             self._waiting.pop(object_id, None)
 
+    def watch_guards(self, group: Group) -> None:
+        """Evaluate the guards of those objects of a group in which calls wait now."""
+        self.stop_guards(group)
+        self._waiting.update((each, None) for each in sorted(group.objects) if len(group.objects[each].guards))
+
+    def note_target(self, object_id: int) -> None:
+        """Record that a session or a deadline now refers into an object's group."""
+        if (group := self.group(object_id)) is not None:
+            group.has_targets = True
+
     def load(self, group: Group, reader: Reader | None = None) -> list[Any]:
         """Unpickle a group's data, unless they are loaded already. Raises whatever unpickling raises.
 
@@ -815,6 +828,7 @@ class ObjectTable:
             group, joining = joining, group
         self._set_codes(group, (*group.codes, *joining.codes))
         group.add_installed(joining.installed)
+        group.has_targets |= joining.has_targets
         self._dissolve(joining)
         for record in joining.objects.values():
             record.group = group

@@ -108,13 +108,17 @@ class EndedSessions:
 
         These are the seqs of each session's executed calls and parked calls, and whether any session was forgotten.
         """
-        calls = {session: (each.executed.ranges(), each.waited.ranges()) for session, each in self._calls.items()}
-        return calls, self._has_forgotten
+        return self.calls_of(self._calls), self._has_forgotten
 
-    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], has_forgotten: bool) -> None:
-        """Replace the contents by what ``stored`` has returned."""
-        self._calls = {session: _EndedCalls(*map(Intervals, both)) for session, both in calls.items()}
-        self._has_forgotten = has_forgotten
+    def calls_of(self, sessions: Iterable[int]) -> dict[int, tuple[Ranges, Ranges]]:
+        """Return the seqs of the executed and of the parked calls, for those of these sessions that have ended."""
+        found = {session: self._calls[session] for session in sessions if session in self._calls}
+        return {session: (each.executed.ranges(), each.waited.ranges()) for session, each in found.items()}
+
+    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], has_forgotten: bool = False) -> None:
+        """Add what ``stored`` or ``calls_of`` has returned."""
+        self._calls.update({session: _EndedCalls(*map(Intervals, both)) for session, both in calls.items()})
+        self._has_forgotten |= has_forgotten
 
     def error(self, session: int, seq: int) -> ConcoordError:
         """Return the error for call ``seq`` of a session that does not exist."""
@@ -182,6 +186,12 @@ class Session:
         more = size if before is None else size - _ANSWER_BYTES - len(before.payload)
         self.kept_bytes += more
         return more
+
+    def forget(self, seq: int) -> int:
+        """Drop the answer to a call, as if it had none yet. Returns by how many bytes the kept answers shrank."""
+        size = 0 if (answer := self.answers.pop(seq, None)) is None else _ANSWER_BYTES + len(answer.payload)
+        self.kept_bytes -= size
+        return size
 
     def acknowledge(self, acks: tuple[tuple[int, int], ...]) -> int:
         """Drop the answers that the client has received. Returns by how many bytes the kept answers shrank."""

@@ -1,21 +1,23 @@
-"""A replica checks its replies against the digests that the leader has logged."""
+"""A replica checks its replies and states against the digests that the leader has logged."""
 
 from __future__ import annotations
 
 import sys
 import warnings
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.objects import Map, Queue
-from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Batch, FaultRecord
+from concoord_ray.objects import Counter, Map, Queue
+from concoord_ray.protocol.commands import RULES_0_2, RULES_0_3, RULES_VERSION, Batch, FaultKind, FaultRecord
 from concoord_ray.runtime.methods import readonly
+from concoord_ray.state_machine.digests import check
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DQueue
-from tests.state_machine.log import Log, calling, describe, result
+from tests.state_machine.log import SECOND_NS, Client, Log, calling, describe, result
+from tests.state_machine.test_quarantine import Worker
 
 
 class Oracle:
@@ -55,10 +57,10 @@ def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lam
         between()
     restored = StateMachine("here")
     restored.restore(log.machines[1].snapshot())
-    assert restored.take_applied().replied[-1:] == log.machines[1].take_applied().replied, "it may have to log them"
-    restored.apply_batch(restored.next_slot, Batch(0, 0, (), replied=tuple(log.machines[0].take_applied().replied)))
+    assert restored.take_applied().digests[-1:] == log.machines[1].take_applied().digests, "it may have to log them"
+    restored.apply_batch(restored.next_slot, Batch(0, 0, (), digests=tuple(log.machines[0].take_applied().digests)))
     assert restored.state.unchecked == {}
-    return restored.take_applied().differing
+    return list(restored.state.other_replies.values())
 
 
 class Model:
@@ -71,7 +73,7 @@ def test_an_exception_counts_by_its_class_and_a_fault_names_its_method(replayed:
     assert not faults(ValueError(f"bad {id(1)}"), ValueError("worded otherwise"))
     assert not faults(NotImplemented, NotImplemented), "the object itself counts as a handle, whatever its state"
     (fault,) = faults(ValueError("a"), replayed)
-    assert (fault.method, fault.entry, "peek" in fault.cause) == ("Oracle.ask", 0, True)
+    assert (fault.method, fault.entry) == ("Oracle.ask", 0)
 
 
 def test_the_answer_to_a_call_that_has_waited_is_checked_too() -> None:
@@ -106,19 +108,20 @@ def test_digests_are_kept_only_of_a_users_code_and_not_of_an_earlier_releases_lo
     entry, machine = client.entry(calling(client.create(cls), *call)), log.machines[0]
     machine.state.rules_version = rules_version
     machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
-    assert bool(machine.state.unchecked) is is_digested
+    assert any(each.digests.by_object for each in machine.state.unchecked.values()) is is_digested
 
 
 def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> None:
     client = Log().open()
     oracle, machine = client.create(Oracle), client.log.machines[0]
+    client.log.pass_time(0)
     slots = range(machine.next_slot, machine.next_slot + 3)
     for slot, method in zip(slots, ("ask", "wait", "hand_on"), strict=True):
         machine.apply_batch(slot, Batch(0, 0, (client.entry(calling(oracle, method)),)))
     applied = machine.take_applied()
-    digests = [each.by_object for each in applied.replied[:2]]
+    digests = [each.by_object for each in applied.digests[:2]]
     assert digests == [{oracle: 0x49662D3D}, {oracle: 0xCB13377F}], "later releases check logs with such digests"
-    machine.check_replies(applied.replied[1])
+    check(machine.state, applied.digests[1], applied)
     assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
 
 
@@ -142,6 +145,82 @@ def test_a_read_that_fills_a_cache_goes_through_the_log(monkeypatch: pytest.Monk
         warnings.simplefilter("always")
         for is_storable in (True, False):
             assert result(client.ask(replace(calling(lazy, "use", is_storable), was_read=True)))
-    assert (len(warned), client.log.applied.replied) == (2 * is_new, [])
+    assert (len(warned), client.log.applied.digests) == (2 * is_new, [])
     client.log.machines[0].restore(client.log.machines[0].snapshot())
     assert result(client.read(lazy, "use"))
+
+
+# States.
+
+
+def compared(log: Log, **fields: Any) -> list[list[int]]:
+    """Let both machines compare, and check against the first. Return the objects that each has digested."""
+    for machine in log.machines:
+        machine.apply_batch(machine.next_slot, Batch(log.time_ns, log.time_ns, (), compares=True, **fields))
+    digests = [machine.take_applied().digests for machine in log.machines]
+    for machine in log.machines:
+        machine.apply_batch(machine.next_slot, Batch(0, 0, (), digests=tuple(digests[0])))
+    log._slot += 2
+    return [[object_id for each in own for object_id in each.states if object_id] for own in digests]
+
+
+def test_the_first_call_of_a_method_is_compared_at_once_and_later_ones_after_a_pause(log: Log, client: Client) -> None:
+    client.call(client.create(Counter), "increment")
+    assert log.applied.compare_at_ns is None
+    small, large = client.create(Worker), client.create(Worker, list(range(10_000)))
+    client.call(small, "add")
+    assert [list(each.states) for each in log.applied.digests] == [[small]]
+    assert compared(log) == [[large]] * 2
+    pauses_s = []
+    for _ in range(2):
+        client.call(small, "add")
+        assert not log.applied.digests[0].states
+        pauses_s.append((cast("int", log.machines[0].state.compare_at_ns) - log.time_ns) / SECOND_NS)
+        assert compared(log) == [[small]] * 2
+    assert (pauses_s[0] > 0.1, pauses_s[1]) == (True, 0.03), "a large state earns a longer pause"
+    assert (log.machines[0].state.compare_at_ns, compared(log)) == (None, [[], []])
+
+
+def test_many_objects_are_compared_at_once(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.state_machine.digests._MANY_OBJECTS", 100)
+    client.create(Worker)
+    compared(log)
+    for pause_ns in (*[30_000_000] * 99, 0):
+        client.create(Worker)
+        assert log.applied.compare_at_ns == log.time_ns + pause_ns
+    assert list(map(len, compared(log))) == [100, 100]
+
+
+@pytest.mark.parametrize(
+    ("rules_version", "drifts", "answers", "kinds"),
+    [
+        (RULES_VERSION, False, True, []),
+        (RULES_VERSION, True, False, [FaultKind.STATE]),
+        (RULES_VERSION, True, True, [FaultKind.STATE, FaultKind.REPLY]),
+        (RULES_0_3, False, True, [FaultKind.STATE, FaultKind.REPLY]),
+    ],
+)
+def test_only_another_reply_with_another_state_is_a_contradiction(
+    rules_version: int, drifts: bool, answers: bool, kinds: list[FaultKind], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
+    client = Log().open()
+    oracle, machines = client.create(Oracle), client.log.machines
+    machines[1].objects[oracle].instance.__dict__.update({"drift": 1} if drifts else {})
+    batch = Batch(0, 0, (client.entry(calling(oracle, "ask")),))
+    for machine, answer in zip(machines, (False, answers), strict=True):
+        monkeypatch.setattr(type(machine.objects[oracle].instance), "answer", answer)
+        machine.apply_batch(machine.next_slot, batch)
+    machines[1].apply_batch(machines[1].next_slot, Batch(0, 0, (), digests=tuple(machines[0].take_applied().digests)))
+    machines[0].restore(machines[1].snapshot())
+    assert [each.kind for each in machines[0].take_applied().differences] == kinds
+
+
+def test_a_closer_look_finds_what_a_sample_of_a_large_set_misses(log: Log, client: Client) -> None:
+    worker = client.create(Worker, set(range(100_000)))
+    log.machines[1].objects[worker].instance.lock ^= {5, -5}
+    for examines, is_found in (((), False), ((worker,), True)):
+        log.machines[0].state.ran[worker] = {}
+        log.machines[1].state.ran[worker] = {}
+        assert compared(log, examines=examines) == [[worker]] * 2
+        assert bool(log.machines[1].state.other_states) is is_found

@@ -1,7 +1,6 @@
-"""Digest the replies of each slot, and check them against the leader's digests in the log (Rule R25).
+"""The digests of a replica's replies in a slot, which it keeps until the leader has logged its own (Rule R25).
 
-The leader logs its digests in a later batch. Until then a replica's own digests are part of its state, so that a
-snapshot from between the two slots does not escape the check.
+They are part of the state, so that a snapshot from between the two slots does not escape the check.
 
 Only calls that may run code of a user's are digested. The shipped classes answer by the log alone, whatever is
 installed.
@@ -16,22 +15,22 @@ import msgspec
 
 from concoord_ray.pickling.comparing import ResultHasher
 from concoord_ray.pickling.exceptions import error_summary
-from concoord_ray.protocol.commands import FaultKind, FaultRecord, MethodFlag, Outcome, ReplyDigests
-from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.protocol.commands import FaultKind, FaultRecord, Outcome, SlotDigests
+from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Answer
 
-#: The methods of shipped classes that call a function of the caller's.
-CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})
-_NAMED_READS = 8
+_CAUSE = "answers differently in a replay than it did when it was called, and leaves another state"
 
 
-class SlotReplies(msgspec.Struct, array_like=True, gc=False):
-    """The digests of this replica's replies in one slot."""
+class OwnDigests(msgspec.Struct, array_like=True, gc=False):
+    """This replica's digests of one slot, and the methods to blame if the leader's differ."""
 
-    digests: ReplyDigests
+    digests: SlotDigests
     #: The index of the first entry in which a method has replied, by object id and method.
     entries: dict[tuple[int, str], int]
+    #: For each state among the digests: the methods that have run since it was last compared.
+    ran: dict[int, tuple[str, ...]] = {}
 
     def summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:
         """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.
@@ -50,8 +49,8 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             self.digests.versions.setdefault(object_id, {}).update(hasher.versions)
         return summary
 
-    def faults(self, logged: ReplyDigests, objects: ObjectTable) -> Iterator[FaultRecord]:
-        """Yield a fault for each object that has replied otherwise than on the leader.
+    def other_replies(self, logged: SlotDigests, objects: ObjectTable) -> Iterator[FaultRecord]:
+        """Yield a fault for each object that has replied otherwise than on the leader. It counts only by Rule R27.
 
         An object that is deleted or quarantined by now is left out: it is not served, and may have skipped calls.
         """
@@ -63,13 +62,4 @@ class SlotReplies(msgspec.Struct, array_like=True, gc=False):
             if all(theirs.get(name, version) == version for name, version in own.versions.get(object_id, {}).items()):
                 entries = {method: entry for (each, method), entry in self.entries.items() if each == object_id}
                 methods = " or ".join(f"{record.info.class_name}.{method}" for method in entries)
-                yield FaultRecord(
-                    (object_id,), methods, _cause(record), own.slot, min(entries.values()), FaultKind.REPLY
-                )
-
-
-def _cause(record: Record) -> str:
-    """Describe the fault. It names the object's reads, because a replay lacks whatever they have changed."""
-    reads = [name for name, flags in record.info.methods.items() if flags & MethodFlag.READONLY][:_NAMED_READS]
-    hint = f" (does a @readonly method change the object: {', '.join(reads)}?)" if reads else ""
-    return f"answers differently in a replay than it did when it was called{hint}"
+                yield FaultRecord((object_id,), methods, _CAUSE, own.slot, min(entries.values()), FaultKind.REPLY)

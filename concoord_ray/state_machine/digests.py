@@ -1,0 +1,156 @@
+"""Find out where this replica differs from the leader (Rules R25 to R27): what is digested, when, and how closely.
+
+Code of a user's class may do different things on different replicas. So its object is due for a comparison soon after
+that code has run, and the leader then proposes a slot with ``Batch.compares``. Each comparison earns a pause in
+proportion to its work. The first call of each method is compared at once, so that a difference is blamed on it alone.
+
+Every ``digest_interval_slots`` a sample of all objects is compared too. That covers the shipped classes, and other
+parts of a large state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from concoord_ray.pickling.comparing import Sampler
+from concoord_ray.protocol.commands import RULES_0_3, RULES_VERSION, Batch, FaultKind, FaultRecord, SlotDigests
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.reply_digests import OwnDigests
+
+#: The methods of shipped classes that call a function of the caller's.
+_CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})
+#: The pause after a comparison, for each value that it has read: some fifty times what that takes.
+_PAUSE_NS_PER_VALUE = 100_000
+_SHORTEST_PAUSE_NS, _LONGEST_PAUSE_NS = 30_000_000, 1_000_000_000
+#: This many objects are compared without a pause, since calls wait while a comparison runs.
+_MANY_OBJECTS = 512
+#: The objects that were called share the first of these budgets, in values, and each gets the second at least.
+_SHARED_BUDGET = 2000
+_LEAST_BUDGET = 32
+#: The budget for each object in ``Batch.examines``.
+_CLOSE_BUDGET = 50_000
+#: A sample of all objects covers at most this many of them, and this many values in each.
+_SAMPLED_OBJECTS = 64
+_SAMPLED_BUDGET = 250
+_OTHER_STATE = "has left another state than on the leader"
+
+
+def may_differ(record: Record, method: str) -> bool:
+    """Return whether a method may run code of a user's or a library's."""
+    group = record.group
+    if not record.code.is_shipped or group.installed or method in _CALLING_BACK:
+        return True
+    return len(group.codes) > 1 and not all(code.is_shipped for code in group.codes)
+
+
+def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
+    """Record that code of an object has run. If that may differ, the object becomes due for a copy or a comparison."""
+    record = state.objects.record(object_id)
+    if record is None or not may_differ(record, method):
+        return
+    if state.by_state and any(each.covers(method) for each in state.by_state_of(record.group).values()):
+        state.copied.setdefault(object_id, set()).add(method)
+        return
+    if method in state.ran.get(object_id, ()):
+        return
+    state.ran.setdefault(object_id, {})[method] = None
+    if state.compare_at_ns is None:
+        state.uncompared_slot, state.compare_at_ns = state.next_slot, state.paused_until_ns
+    elif len(state.ran) >= _MANY_OBJECTS:
+        state.compare_at_ns = min(state.compare_at_ns, state.time_ns)
+    if method not in (stored := record.code.stored).tried:
+        record.code.stored = replace(stored, tried=(*stored.tried, method))
+        state.first_runs.append(object_id)
+
+
+def own_digests(state: ReplicatedState, slot: int, applied: Applied) -> OwnDigests:
+    """Return this replica's digests of the slot that is being executed. They are also put into ``applied``."""
+    if slot not in state.unchecked:
+        state.unchecked[slot] = OwnDigests(SlotDigests(slot, {}, {}), {})
+        applied.digests.append(state.unchecked[slot].digests)
+    return state.unchecked[slot]
+
+
+def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:
+    """Digest the objects that are due after a slot; with ``samples_all``, a sample of all other objects too."""
+    slot, objects, is_regular = state.next_slot - 1, state.objects, samples_all or batch.compares
+    due = list(state.ran if is_regular else state.first_runs)
+    sampled = objects.instances(slot, _SAMPLED_OBJECTS) if samples_all else []
+    budgets = {info.object_id: _SAMPLED_BUDGET for info, _ in sampled}
+    budgets |= {each: max(_SHARED_BUDGET // len(due), budgets.get(each, _LEAST_BUDGET)) for each in due}
+    budgets |= dict.fromkeys(batch.examines, _CLOSE_BUDGET)
+    ran = {each: tuple(state.ran.pop(each, ())) for each in budgets}
+    sampler, states, values = Sampler(slot), {}, 0
+    # The digests of another release may be computed otherwise.
+    for record in filter(None, map(objects.usable, sorted(budgets))) if state.rules_version == RULES_VERSION else ():
+        mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
+        states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
+        if object_id in batch.examines:
+            applied.examined_s += len(sampler.tokens) * _PAUSE_NS_PER_VALUE / 1e9
+        else:
+            values += len(sampler.tokens)
+    if is_regular:
+        pause_ns = min(max(values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
+        state.compare_at_ns, state.paused_until_ns = None, state.time_ns + pause_ns
+    if is_regular and state.rules_version == RULES_VERSION and not state.quarantines.pending:
+        rest = state.time_ns, state.wall_ns, state.last_token, state.next_session, state.n_parked
+        states[0] = 0, sampler.digest((*rest, len(state.sessions), len(state.keys), len(objects)), 100)
+    if states:
+        own = own_digests(state, slot, applied)
+        own.digests.states.update(states)
+        own.ran = ran
+    state.first_runs = []
+
+
+def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None:
+    """Check this replica's digests of a slot against the leader's. What only one of the two has is not compared."""
+    own = state.unchecked.pop(logged.slot, None)
+    while state.unchecked and (slot := next(iter(state.unchecked))) < logged.slot:  # The leader has none for it.
+        del state.unchecked[slot]
+    if own is None:
+        return
+    for fault in own.other_replies(logged, state.objects) if own.digests.by_object != logged.by_object else ():
+        state.other_replies.setdefault(fault.objects[0], fault)
+        applied.other_replies += fault.objects
+        if state.rules_version <= RULES_0_3:  # Such a log has no digests that could show the state to be the same.
+            note_difference(state, fault.objects[0], logged.slot)
+    for object_id, (budget, digest) in own.digests.states.items():
+        theirs = logged.states.get(object_id)
+        if theirs is None or theirs[0] != budget:
+            continue
+        if theirs[1] == digest:
+            if object_id not in state.other_states:
+                state.other_replies.pop(object_id, None)
+        elif object_id:
+            note_difference(state, object_id, logged.slot, own.ran[object_id])
+        else:
+            applied.rest_differs_at = logged.slot + 1
+
+
+def note_difference(state: ReplicatedState, object_id: int, slot: int, ran: Collection[str] = ()) -> None:
+    """Record that an object's state is not the leader's, since ``slot`` or earlier, and the methods that have run."""
+    fault = FaultRecord((object_id,), ", ".join(ran), _OTHER_STATE, slot, kind=FaultKind.STATE)
+    state.other_states.setdefault(object_id, fault)
+
+
+def differences(state: ReplicatedState) -> tuple[FaultRecord, ...]:
+    """Return a fault of the kind ``STATE`` for each object whose state differs, the earliest first.
+
+    An object that has also replied otherwise contradicts its callers, and has one of the kind ``REPLY`` too.
+    """
+    for gone in [each for each in state.other_states if state.objects.usable(each) is None]:
+        state.forget_differences(gone)
+    found = [*state.other_states.values(), *filter(None, map(state.other_replies.get, state.other_states))]
+    return tuple(sorted(found, key=lambda each: each.slot))
+
+
+def leave_out(own: OwnDigests, object_ids: Collection[int]) -> None:
+    """Remove the digests of these objects, and those of sessions, tokens and time, which depend on them."""
+    for digests in (own.digests.by_object, own.digests.states):
+        for object_id in [each for each in digests if each in object_ids or not each]:
+            del digests[object_id]

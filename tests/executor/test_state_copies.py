@@ -1,0 +1,262 @@
+"""Methods that cannot be repeated, in real executor processes: what callers were told stays true."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.errors import Quarantined
+from concoord_ray.objects import Counter
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Batch, CallKey, DescribeObject, Resume
+from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.reports import decode_report
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.roles.replay import replay
+from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.runtime.timer import call_later
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.executor.test_quarantine import QUICK, call, leader_of, others_unharmed, quarantined
+from tests.integration.waiting import until
+from tests.state_machine.log import calling, creation, upgrading
+from tests.state_machine.test_families import of_key
+from tests.support.members import PATIENCE_S, Members, members
+
+pytestmark = pytest.mark.slow
+
+
+class Pids:
+    """Each executor process stores and tells other values."""
+
+    def __init__(self, ballast_bytes: int = 0) -> None:
+        self.pids: list[int] = []
+        self.ballast, self.calls = bytes(ballast_bytes), 0
+
+    def tell(self) -> int:
+        return os.getpid()
+
+    def store(self) -> None:
+        self.pids.append(os.getpid())
+
+    def take(self) -> int:
+        self.store()
+        return self.pids[-1]
+
+    def count(self) -> int:
+        self.calls += 1
+        return self.calls
+
+    def store_later(self, seconds: float) -> None:
+        call_later(seconds, self.store)
+
+    def keep_storing(self) -> None:
+        self.store()
+        call_later(0.001, self.keep_storing)
+
+    @when(lambda self: self.pids)
+    def wait(self) -> int:
+        return self.take()
+
+    def spoil(self) -> None:
+        self.rows = (each for each in self.pids)
+
+    @readonly
+    def read(self) -> list[int]:
+        return self.pids
+
+
+def create(here: Members, *args: Any, name: str | None = None, **fields: Any) -> int:
+    """Create an object of a version of the class that no other test uses."""
+    cls = type(f"Pids{here.applied_slots()[0]}", (Pids,), {})
+    return int(here.client.call(replace(creation(cls, *args, name=name), **fields)).object_id)
+
+
+def log_of(here: Members, first_slot: int = 0) -> list[bytes]:
+    learner = here.roles[Role.REPLICA, leader_of(here)]._service.replica.learner
+    return [each.value for each in learner.page(first_slot, 1 << 40)]
+
+
+def copies_of(here: Members, object_id: int) -> list[int]:
+    """Return the size of each copy of an object in the log."""
+    batches: Iterator[Batch] = map(decode_batch, log_of(here))
+    return [it.size_bytes for each in batches for it in each.copies if object_id in it.objects and not it.offset]
+
+
+def await_checks(here: Members) -> None:
+    slot, services = (
+        max(here.applied_slots()),
+        [each._service for key, each in here.roles.items() if key[0] is Role.REPLICA],
+    )
+    until(lambda: all(each.checked_slot >= slot for each in services))
+
+
+def stored_by_each(here: Members, object_id: int) -> list[list[int]]:
+    indexes = [index for role, index in here.roles if role is Role.REPLICA]
+    return [here.state(index, load=True).objects[object_id].instance.pids for index in indexes]
+
+
+def note_on(here: Members, name: str) -> str:
+    return str(decode_report(here.client.call(DescribeObject(name, 1), readonly=True)).replicated_by_state)
+
+
+@pytest.fixture(scope="module")
+def here() -> Iterator[Members]:
+    """Two replicas that keep their whole log."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("concoord_ray.paxos.log._TRUNCATE_LOG_BYTES", 1 << 40)
+        with members(replicas=2, max_frame_bytes=1 << 20, **QUICK) as made, others_unharmed(made):
+            yield made
+            assert quarantined(made) == [set()] * 2
+
+
+def test_another_answer_with_the_same_state_costs_nothing(here: Members) -> None:
+    pids = create(here, name="telling")
+    for _ in range(3):
+        call(here, pids, "tell")
+    await_checks(here)
+    assert (copies_of(here, pids), note_on(here, "telling")) == ([], "")
+
+
+def test_a_state_that_differs_once_costs_one_copy_and_a_second_call_switches_the_class(here: Members) -> None:
+    pids = create(here, name="storing")
+    call(here, pids, "store")
+    for _ in range(20):
+        call(here, pids, "count")
+    await_checks(here)
+    assert len(copies_of(here, pids)) == 1
+    assert "is replicated by state, because the replicas have had different states after" in note_on(here, "storing")
+    assert "After each call of store the log gets a copy" in note_on(here, "storing")
+    call(here, pids, "store")
+    call(here, pids, "store_later", 0.01)
+    until(lambda: len(call(here, pids, "read")) == 3)
+    assert stored_by_each(here, pids) == [call(here, pids, "read")] * 2
+    notes = [note.text for each in here.directory().members for note in each.divergences]
+    assert notes.count(note_on(here, "storing")) == 2
+
+
+def test_the_switch_holds_for_all_keys_of_a_family(here: Members) -> None:
+    family = create(here, name="family", is_family=True)
+    here.client.call(of_key(family, 1, "store"))
+    await_checks(here)
+    first = max(here.applied_slots())
+    here.client.call(of_key(family, 2, "store"))
+    assert [len(each.copies) for each in map(decode_batch, log_of(here, first)) if each.copies or each.mends] == [1]
+
+
+def test_a_suspected_class_is_copied_only_while_that_is_cheap(here: Members) -> None:
+    small, large = (create(here, size, suspicion="it looks odd") for size in (0, 100_000))
+    for each in (small, large) * 2:
+        call(here, each, "count")
+    assert (len(copies_of(here, small)), len(copies_of(here, large))) == (3, 1)
+
+
+def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(here: Members) -> None:
+    pids, counter = create(here, by_state=True), here.create(Counter).object_id
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("concoord_ray.replication.state_copies.Copies.take_pieces", lambda *_: ())
+        patch.setattr("concoord_ray.replication.service.Service._may_log_copy", lambda _: False)
+        taken = here.client.submit(calling(pids, "take"))
+        assert call(here, counter, "increment") == 1
+        read = here.client.submit(calling(pids, "read"), readonly=True)
+        assert here.client.call(calling(counter, "getvalue"), readonly=True) == 1
+        assert call(here, counter, "increment") == 2
+        assert (taken.done(), read.done()) == (False, False)
+    assert read.result(PATIENCE_S) == [taken.result(PATIENCE_S)]
+
+
+def test_a_log_that_is_cut_after_a_call_has_what_its_caller_was_told(here: Members) -> None:
+    pids = create(here, by_state=True)
+    told = [call(here, pids, "take") for _ in range(2)]
+    values = log_of(here)
+    _, second, _ = (it.slot for each in map(decode_batch, values) for it in each.copies if pids in it.objects)
+    saved = SavedState(here.ensemble, values=tuple(values)).below(second + 1)
+    machine = StateMachine(here.ensemble)
+    machine.restore(asyncio.run(replay(here.boot(Role.REPLICA, 0), saved)))
+    assert machine.objects[pids].instance.pids == told[:1]
+
+
+def test_a_state_larger_than_a_frame_is_copied_at_a_bounded_pace_while_other_calls_go_on(here: Members) -> None:
+    pids, counter = create(here, 2 << 20, by_state=True), here.create(Counter).object_id
+    futures = []
+    for number in range(1, 31):
+        futures.append(here.client.submit(calling(pids, "take")))
+        assert call(here, counter, "increment") == number
+    told = [each.result(PATIENCE_S) for each in futures]
+    call(here, pids, "keep_storing")
+    until(lambda: len(call(here, pids, "read")) >= 33)
+    here.client.call(replace(upgrading(pids, Pids, lambda it: it.__dict__.update(ballast=b"", keep_storing=int))))
+    stamps_s = [
+        each.stamp_ns / 1e9 for each in map(decode_batch, log_of(here)) if each.copies and each.copies[0].offset
+    ]
+    assert len(copies_of(here, pids)) <= 4 + 2 * 2 * (stamps_s[-1] - stamps_s[0]), "2 MB each, of 4 MB a second"
+    assert [each[:30] for each in stored_by_each(here, pids)] == [told] * 2
+
+
+def test_timers_guards_and_keys_agree_with_a_leader_that_dies_at_once() -> None:
+    with members(replicas=3, **QUICK) as here, others_unharmed(here):
+        pids = create(here, by_state=True)
+        waiting, keyed = (
+            here.client.submit(calling(pids, "wait")),
+            replace(calling(pids, "take"), key=CallKey("a", b"")),
+        )
+        call(here, pids, "store_later", 0.01)
+        told = [waiting.result(PATIENCE_S), here.client.call(keyed)]
+        here.stop(Role.REPLICA, leader_of(here))
+        assert (here.client.call(keyed), call(here, pids, "read")) == (told[0], told[:1] * 3)
+        here.restart(Role.REPLICA)
+        assert (here.client.call(keyed), call(here, pids, "read")) == (told[0], told[:1] * 3)
+
+
+def test_a_state_that_cannot_be_pickled_is_quarantined_at_once() -> None:
+    with members(replicas=2, **QUICK) as here, others_unharmed(here):
+        pids = create(here, by_state=True)
+        call(here, pids, "spoil")
+        with pytest.raises(Quarantined, match=r"self\.rows \(generator\)"):
+            call(here, pids, "count")
+        here.client.call(upgrading(pids, Pids))
+        assert call(here, pids, "count") == 1
+
+
+def test_an_orderly_stop_leaves_no_difference_unmended(tmp_path: Path) -> None:
+    with members(replicas=2, storage=str(tmp_path), **QUICK) as here:
+        pids, index = create(here), leader_of(here)
+        told, roles = call(here, pids, "take"), [here.roles[Role.REPLICA, each] for each in range(2)]
+
+        async def stop() -> None:
+            slot = max([role.stop_serving() for role in roles])
+            await asyncio.gather(*(role.save(slot) for role in roles))
+
+        here._run(stop())
+        for each in range(2):
+            here.stop(Role.REPLICA, each)
+        here.start(Role.REPLICA, 1 - index)
+        assert call(here, pids, "read") == [told]
+
+
+def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_one_slot(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("concoord_ray.replication.snapshot_transfer._AGEING_BYTES_PER_S", 0)
+    with members(**QUICK) as here, others_unharmed(here):
+        telling, storing, family = create(here), create(here, name="storing"), create(here, name="all", is_family=True)
+        call(here, telling, "tell")
+        call(here, storing, "store")
+        for key in range(30):
+            here.client.call(of_key(family, key, "take"))
+        await_checks(here)
+        here.restart(Role.REPLICA)
+        assert (call(here, telling, "count"), call(here, storing, "count")) == (1, 1)
+        (records,) = (each.fault_records for each in map(decode_batch, log_of(here)) if each.fault_records)
+        assert quarantined(here) == [{family, *(each.objects[0] for each in records)}]
+        assert len(records) == 30
+        assert "each call of store" in note_on(here, "storing")
+        with pytest.raises(Quarantined, match=r"\.take answers differently.*replicate="):
+            here.client.call(of_key(family, 0, "count"))
+        with pytest.raises(Quarantined, match=r"stays quarantined.*\.take answers differently"):
+            here.client.call(Resume(records[0].objects[0]))

@@ -1,0 +1,85 @@
+"""Untidy classes work as the plain ones do, through a failover, a restart, a backup, a restore and a hand-over."""
+
+from __future__ import annotations
+
+import importlib.util
+import time
+import warnings
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from tests.integration import untidy
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.members import await_full_strength, await_restart, kill, leader
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+
+CLASSES: list[Any] = [each for each in untidy.Untidy.__subclasses__() if all(map(importlib.util.find_spec, each.needs))]
+
+
+class Pair:
+    """A plain object, and all that its replicated twin has told."""
+
+    def __init__(self, cls: Any, ensemble: str) -> None:
+        self.name, self._plain, self._ensemble = cls.__name__, cls(), ensemble
+        self._told: list[Any] = []
+        self._seen: dict[int, str] = {}
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", concoord.NondeterminismWarning)
+            twin: Any = concoord.replicated(type(self.name, (cls,), {}))
+        twin.options(name=self.name, ensemble=ensemble).remote()
+
+    def check(self, handle: Any) -> None:
+        assert (self.name, handle.holds(self._told), handle.look()) == (self.name, True, self._seen)
+
+    def step(self) -> None:
+        handle, n = concoord.get(self.name, ensemble=self._ensemble), len(self._told)
+        self.check(handle)
+        self._told.append(handle.step(n))
+        self._seen = handle.look()
+        assert (self.name, self._plain.shape(self._told[-1])) == (self.name, self._plain.shape(self._plain.step(n)))
+
+
+def test_what_was_answered_stays_true_and_nothing_is_quarantined(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    settings: dict[str, Any] = {"replicas": 2, "acceptors": 1, "archive": f"file://{tmp_path}/bucket"}
+    name = own_ensemble(method_timeout_s=120.0, **settings).name
+    await_full_strength(name)
+    pairs = [Pair(cls, name) for cls in CLASSES]
+
+    def steps() -> None:
+        for pair in pairs * 2:
+            pair.step()
+
+    steps()
+    concoord.backup(tmp_path / "backup", name)  # This waits until the first differences are mended.
+    for pair in pairs:
+        pair.check(concoord.restore(pair.name, source=tmp_path / "backup", to=f"{pair.name} saved", ensemble=name))
+        is_copied = concoord.inspect(pair.name, ensemble=name).replicated_by_state != ""
+        assert (pair.name, is_copied) == (pair.name, getattr(untidy, pair.name).differs)
+
+    old = leader(await_full_strength(name))
+    steps()
+    kill(old)
+    steps()
+    await_restart(name, "replicas", old)
+
+    everybody = await_full_strength(name).replicas
+    steps()
+    for replica in everybody:
+        kill(replica)
+    steps()
+
+    time.sleep(0.01)
+    moment = datetime.now().astimezone()
+    for pair in (each for each in pairs if each.name in ("Rooms", "Scheduler")):
+        pair.check(concoord.restore(pair.name, at=moment, to=f"{pair.name} then", ensemble=name))
+
+    steps()
+    concoord.shutdown(name)  # This releases the archive, and the next run takes it over.
+    concoord.init(name, method_timeout_s=120.0, **settings)
+    steps()
+    assert not concoord.status(name).quarantined
