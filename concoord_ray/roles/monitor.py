@@ -6,6 +6,7 @@ Every replica executes every slot, so only the leader counts and logs what happe
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Sequence
 
 from concoord_ray.archive.chain import time_text
@@ -31,6 +32,9 @@ _NAMED_COMMANDS = 8
 _NOTED_JUMPS, _JUMP_NOTED_S = 4, 24 * 3600.0
 #: A follower keeps this many of the latest lines of ``Applied.audited``.
 _KEPT_LINES = 1000
+#: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
+#: warnings in a driver, and a program may well clear a map or delete an object in a loop.
+_AUDIT_WARNINGS, _HOUR_NS = 10, 3600 * 10**9
 _OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
 
 
@@ -63,6 +67,9 @@ class ReplicaMonitor:
         #: The lines of ``Applied.audited`` that an earlier leader was to log, by session and seq. If this replica has
         #: to answer such a call, that leader may have died too soon.
         self._unlogged: dict[tuple[int, int], str] = {}
+        #: The hour of ensemble time of the last audit line, and the lines of that hour, by action and caller.
+        self._audit_hour = 0
+        self._audits: Counter[tuple[str, str]] = Counter()
 
     @property
     def clock_jumps(self) -> tuple[str, ...]:
@@ -75,7 +82,7 @@ class ReplicaMonitor:
             if type(message) is Reply:
                 self._replies[message.outcome] += 1
                 if self._unlogged and (line := self._unlogged.pop((message.session, message.seq), None)):
-                    log_event(EventKind.AUDIT, self._boot.name, line)
+                    self._log_audit(line)
                 if message.outcome is REFUSED:
                     self._meter.counts[metrics.REFUSALS, decode_refusal(message.payload).error] += 1
             elif type(message) is Busy:
@@ -192,11 +199,20 @@ class ReplicaMonitor:
         for session, seq, text in applied.audited:
             line = f"{text}, on {time_text(applied.wall_ns)}"
             if is_own:
-                log_event(EventKind.AUDIT, self._boot.name, line)
+                self._log_audit(line)
             else:
                 self._unlogged[session, seq] = line
                 if len(self._unlogged) > _KEPT_LINES:
                     del self._unlogged[next(iter(self._unlogged))]
+
+    def _log_audit(self, line: str) -> None:
+        if (hour := self._time_ns // _HOUR_NS) != self._audit_hour:
+            self._audit_hour, self._audits = hour, Counter()
+        source = line.partition(" ")[0], line.rpartition(", by ")[2].rpartition(", on ")[0]
+        self._audits[source] += 1
+        if self._audits[source] == _AUDIT_WARNINGS:
+            line += ". For up to an hour, further such calls from there are logged only at the level INFO"
+        log_event(EventKind.AUDIT, self._boot.name, line, is_routine=self._audits[source] > _AUDIT_WARNINGS)
 
     def _timers_raised(self, applied: Applied) -> None:
         self._meter.counts[metrics.TIMER_ERRORS, ""] += applied.timer_errors

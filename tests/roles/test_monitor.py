@@ -8,7 +8,7 @@ import pytest
 
 from concoord_ray.objects import Lock, Map, RWLock, Semaphore
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import Outcome, Quarantine, Refusal, Resize, encode_message
+from concoord_ray.protocol.commands import Delete, Outcome, Quarantine, Refusal, Resize, encode_message
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Busy, Reply
 from concoord_ray.roles import metrics
@@ -128,6 +128,26 @@ def test_a_clear_is_one_line_whenever_the_leader_dies(caplog: pytest.LogCaptureF
     assert client.result(seq) is None
     (line,) = [line for line in warnings(caplog) if line.startswith("audit")]
     assert line.startswith("audit: clear of Map, object 1, by session 1 (a test), on 1970-01-01T00:01:41")
+
+
+def test_a_loop_that_clears_is_ten_warnings_an_hour_and_hides_no_other_call(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("concoord_ray.roles.monitor._HOUR_NS", 5 * 10**9)
+    caplog.set_level(logging.INFO, "concoord_ray.events")
+    cluster = Monitored()
+    looping, other = cluster.client(), cluster.client()
+    maps = [looping.create(Map) for _ in range(15)]
+    for each in maps:
+        looping.call(each, "clear")
+    assert len(warnings(caplog)) == 10
+    assert warnings(caplog)[-1].endswith("logged only at the level INFO")
+    assert caplog.text.count("clear of Map") == 15
+    other.call(maps[0], "clear")
+    looping.submit(Delete(maps[1]))
+    cluster.run(5.0)
+    looping.call(maps[0], "clear")
+    assert [line.split()[1] for line in warnings(caplog)[10:]] == ["clear", "delete", "clear"]
 
 
 @pytest.mark.parametrize(("cls", "suffix"), [(Lock, ""), (Semaphore, ""), (RWLock, "_write")])
