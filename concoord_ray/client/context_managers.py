@@ -581,20 +581,22 @@ class GrantValue(Acquisition):
             raise AttributeError(f"A grant has a token only if it is a lock's, and was acquired once. {_ONCE}")
         return self._result
 
-    def _acquire(self) -> bool:
+    def _acquire(self, *args: Any, **kwargs: Any) -> bool:
         with contextlib.suppress(CallTimeout):
-            self._enter(*self._acquiring())
+            self._enter(*self._acquiring(*args, **kwargs))
         return self._id is not None
 
-    def _acquire_async(self) -> Coroutine[Any, Any, bool]:
+    def _acquire_async(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, bool]:
         async def wait(taking: Taking, block: _BlockState) -> bool:
             with contextlib.suppress(CallTimeout):
                 await self._enter_async(taking, block)
             return self._id is not None
 
-        return wait(*self._acquiring())  # The holder is the task that makes the call, even if another awaits it.
+        return wait(*self._acquiring(*args, **kwargs))  # The holder is the calling task, even if another awaits this.
 
-    def _acquiring(self) -> tuple[Taking, _BlockState]:
+    def _acquiring(self, *args: Any, **kwargs: Any) -> tuple[Taking, _BlockState]:
+        if args or kwargs:
+            raise TypeError("acquire() of a grant takes no arguments: write holding(timeout=5).acquire(), or timeout=0")
         if self._id is not None:
             raise (GrantLost if self._is_released else RuntimeError)(f"This grant was acquired already. {_ONCE}")
         block = self._entering(taking := self._taking())

@@ -230,6 +230,8 @@ def test_a_value_names_one_grant() -> None:
     grant, waiting = lock.holding(ttl=10), lock.holding(timeout=0)
     with pytest.raises(RuntimeError, match="Acquire this grant first"):
         grant.release()
+    with pytest.raises(TypeError, match=r"write holding\(timeout=5\)"):
+        grant.acquire(timeout=5)  # type: ignore[call-arg]
     with grant as token:
         assert grant.token == passed_on(grant).token == token
         assert waiting.acquire() is awaited(waiting.acquire) is hasattr(waiting, "token") is False
