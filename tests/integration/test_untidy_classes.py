@@ -18,7 +18,7 @@ from tests.integration.members import await_full_strength, await_restart, kill, 
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
-CLASSES: list[Any] = [each for each in untidy.Untidy.__subclasses__() if all(map(importlib.util.find_spec, each.needs))]
+CLASSES: list[Any] = [cls for cls in untidy.Untidy.__subclasses__() if all(map(importlib.util.find_spec, cls.needs))]
 
 
 class Pair:
