@@ -194,9 +194,7 @@ class Messenger(PeerHandler):
         self._left: set[Member] = set()
         #: Whether the next registries that are found are of another run than those found before.
         self._has_run_changed = False
-        #: Whether the ensemble's secret has changed while this process ran. A gateway's name depends on the secret, so
-        #: it then leaves its place in the directory to a new gateway, and only serves the clients that it has.
-        self.has_new_secret = False
+        self._first_secret = boot.secret
         self._tick_interval_s = tick_interval_s
         self._ticker: asyncio.TimerHandle | None = None
         self._tick_at_s = -math.inf
@@ -209,6 +207,15 @@ class Messenger(PeerHandler):
     def directory(self) -> Directory:
         """The directory, as far as this process has heard."""
         return self._directory_cache.directory
+
+    @property
+    def has_new_secret(self) -> bool:
+        """Whether the ensemble has another secret than this process began with.
+
+        A gateway's name depends on the secret. So it then leaves its place in the directory to a new gateway, and only
+        serves the clients that it has.
+        """
+        return self.boot.secret != self._first_secret
 
     @property
     def listed(self) -> Directory:
@@ -437,7 +444,6 @@ class Messenger(PeerHandler):
         """Take over the parameters of another run. Connections that depend on those that differ are made anew."""
         before, self.boot = self.boot, boot
         if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
-            self.has_new_secret |= before.secret != boot.secret
             self.peers.renew(boot.secret, boot.config.max_frame_bytes)
             self._forget_members(keeps_gateways=before.secret == boot.secret)
 

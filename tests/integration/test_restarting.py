@@ -127,12 +127,13 @@ def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnse
             until(is_time, interval_s=0.01)
             os.kill(command.pid, signal.SIGKILL)
 
-    own_ensemble(NAME, acceptors=1, replicas=1)
+    # Nobody tells callers to wait while Ray restarts the reconciler.
+    own_ensemble(NAME, acceptors=1, replicas=1, session_ttl_s=PATIENCE_S, quorum_timeout_s=PATIENCE_S)
     old = current_plan()
     with noticing_nothing():
         dying = mock.patch.object(restarting, "_switch", switch_and_die)
         with dying, pytest.raises(concoord.ConfigurationError, match="has its old members"):
-            concoord.restart(NAME, method_timeout_s=40)
+            concoord.restart(NAME, new_secret=True)
         assert current_plan() == old
 
         kill_command_when(lambda: (run := gcs.find_beside(NAME)) and actors.running_members(run.plan))
