@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -62,6 +63,8 @@ _LOOK_AGAIN_S = 0.05
 _ANSWER_S, _TIDY_S = 10.0, 120.0
 #: The old acceptors go on for so long, so that the leader can log the digests of its last replies (Rule R25).
 _LAST_SLOT_S = 0.2
+#: Stopped members are restarted after so long, before they end with an error. They then find no others, and stay idle.
+_STOPPED_S = 6.0
 
 
 def restart(
@@ -240,7 +243,11 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     taking = replicas[Role.REPLICA, furthest.member.index].snapshot.remote(furthest.applied_slot)
     actors.wait([taking], _LAST_SLOT_S)
     _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.
-    with claiming.callers_waiting(plan, 0):
+    stopped = [member for member in actors.running_members(old) if member[0] is not Role.REPLICA]
+    timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
+    with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:
+        timer.start()
+        stack.callback(timer.cancel)
         archive_requests.tell_replicas(old, "end_run", successor)
         _stop(old, Role.REGISTRY)
         saved = SavedState.of(ray.get(taking, timeout=_left_s(until_s)))
@@ -299,8 +306,7 @@ def _bring_back(former: Run, failed: Run) -> None:
 
     with claiming.callers_waiting(failed.plan, 0):
         stopped = find_processes()
-        for actor in actors.find_members(plan, running).values():
-            ray.kill(actor, no_restart=False)
+        _restart_processes(plan, running)
         with contextlib.suppress(CallTimeout):  # The ensemble may do without those that are late.
             _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _TIDY_S / 2, "")
     gcs.succeed(failed, replace(former, started=()))
@@ -343,6 +349,11 @@ def _describe(plan: Plan, asked: Iterable[actors.Key]) -> list[MemberReport]:
 def _stop(plan: Plan, role: Role) -> list[Any]:
     """Tell the members with this role to close their connections, and return the refs of these calls."""
     return [actor.stop.remote() for actor in actors.find_members(plan, _members(plan, role)).values()]
+
+
+def _restart_processes(plan: Plan, keys: Iterable[actors.Key]) -> None:
+    for actor in actors.find_members(plan, keys).values():
+        ray.kill(actor, no_restart=False)
 
 
 def _await_leader(plan: Plan, timeout_s: float) -> None:
