@@ -319,20 +319,20 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(FileHeader).decode
 
 
-def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = FILE_FORMAT) -> None:
+def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = 0) -> None:
     """Write ``data``, the snapshot of ``ensemble`` at ``slot``, as a snapshot file. It replaces any file at ``path``.
 
-    ``version`` is the file's format. Raises ``StorageFailed``. Another attempt writes a new file, so it may succeed.
+    ``version`` chooses an earlier format. Raises ``StorageFailed``. Another attempt writes a new file, so it may work.
     """
     with machine_faults(path):
         replace_file(path, blocks_of(file_pieces(data, ensemble=ensemble, slot=slot, version=version)))
 
 
-def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = FILE_FORMAT) -> list[bytes]:
+def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = 0) -> list[bytes]:
     """Return the content of a snapshot file, in pieces."""
     pieces = [data] if isinstance(data, bytes) else data.pieces
     encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), _digest(pieces, _DIGEST_BYTES)))
-    preamble = _PREAMBLE.pack(MAGIC, version, len(encoded))
+    preamble = _PREAMBLE.pack(MAGIC, version or FILE_FORMAT, len(encoded))
     return [preamble, _digest((preamble, encoded), _CHECKSUM_BYTES), encoded, *pieces]
 
 

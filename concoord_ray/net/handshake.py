@@ -336,6 +336,7 @@ class ConnectorHandshake:
         if mismatch is not None:
             return _refuse(mismatch, self._identity, listener.protocol, listener.python)
         transcript = _Transcript(self._identity, listener, self._nonce, message.nonce, self.binding)
+        # This comes before the proof, so that a probe without the secret can tell members apart.
         if self._expected is not None and listener.member != self._expected:
             text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
             return Step(error=WrongMember(text), refusal=RefusalReason.OTHER_MEMBER)

@@ -94,3 +94,5 @@ def test_the_classes_answer_as_the_plain_ones_on_ray(
     status = concoord.status(name)
     assert not status.quarantined
     assert not [note for note in status.notes if "different states" in note or "incomplete" in note]
+    if missing := [each.__name__ for each in CLASSES if each.__name__ not in installed]:
+        pytest.skip(f"all passed but {', '.join(missing)}, which need the libraries of 'make libraries'")

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from concoord_ray.errors import ConfigurationError, ProtocolViolation, Unauthorized
-from concoord_ray.net.handshake import Challenge, ConnectorHandshake, ListenerHandshake, Step
+from concoord_ray.net.handshake import Challenge, ConnectorHandshake, ListenerHandshake, Step, WrongMember
 from tests.net.ends import CLIENT, REPLICA, SECRET
 
 TAGS = ["concoord.hello", "concoord.challenge", "concoord.proof", "concoord.refused"]
@@ -41,7 +41,8 @@ def sides() -> list[ConnectorHandshake | ListenerHandshake]:
 
 
 def ends_with_a_documented_error(step: Step) -> bool:
-    return isinstance(step.error, (ProtocolViolation, Unauthorized, ConfigurationError)) and step.peer is None
+    documented = ProtocolViolation, Unauthorized, ConfigurationError, WrongMember
+    return isinstance(step.error, documented) and step.peer is None
 
 
 @given(st.binary(max_size=300) | values.map(msgspec.msgpack.encode))

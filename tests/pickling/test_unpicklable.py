@@ -123,10 +123,11 @@ def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
     costs, logs = [], [Log(), Log(), Log()]
     for size, log in zip((10, 10, 5_000), logs, strict=True):
         client = log.open()
+        client.create(cls, Handle(shared(client, 1)))  # The replicas compare a sample of a class's first object.
         given = shared(client, size)
         create = client.entry(creation(cls, Handle(given)))
         costs.append(calls_of(log.machines[0], encode_message(Batch(log.time_ns, log.time_ns, (create,)))))
-        assert len(log.machines[0].objects.instances()) == 2
+        assert len(log.machines[0].objects.instances()) == 4
     assert abs(costs[1] - costs[2]) < 50
 
 
