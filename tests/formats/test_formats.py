@@ -28,9 +28,11 @@ from concoord_ray.disk.log_files import read_saved
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.pickling.values import decode
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.commands import CloseSession, Lookup
+from concoord_ray.protocol.commands import CloseSession, Ended, Lookup
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.families import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
+from concoord_ray.protocol.state_copies import CopyChain, CopyPlan
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.state_machine import quarantine_modes
@@ -150,6 +152,33 @@ def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path, from_b
     for _ in range(20):
         holder.log.pass_time(60)
     assert holder.call(ids["visits"], CONTAINS, 17) is False
+
+
+@each_of([path for path in OURS if path.name >= "format4"])
+@pytest.mark.parametrize("from_backup", [False, True])
+def test_ephemeral_items_and_short_lived_names_end(path: Path, from_backup: bool) -> None:
+    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+    writer = Client(holder.log, 6)
+    writer.seq = 1000
+    writer.send(CloseSession())
+    assert list(holder.call(ids["servers"], "keys")) == ["cpu/0"]
+    assert "Server" in repr(holder.call(ids["servers"], "get", "cpu/0"))
+    assert [each.key for each in holder.call(ids["servers"], "changes", 0, 0, prefix="gpu/")] == ["gpu/0"] * 2
+    holder.ask(Ended(("a process",)))
+    assert holder.log.machines[1].objects.find("nightly") is None
+
+
+@each_of([path for path in OURS if path.name >= "format4"])
+def test_a_replay_takes_the_state_from_the_log(path: Path) -> None:
+    machine, chain, batches = StateMachine("here"), CopyChain(), list(map(decode_batch, batches_of(path)))
+    for slot, batch in enumerate(batches):
+        chain.add(slot, batch)
+    plan = CopyPlan(list(chain.after(b"", len(batches))), len(batches))
+    for slot, batch in enumerate(batches):
+        machine.apply_batch(slot, batch, plan=plan)
+    told = result(machine.take_applied().replies[-1])
+    (dice,) = (instance for info, instance in machine.objects.instances() if info.name == "dice")
+    assert dice.rolls == [told] != [hash("differs in each process")]
 
 
 @each_of(OURS)

@@ -36,14 +36,26 @@ from concoord_ray.disk.files import SnapshotFiles, write_file
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, Truncated
+from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.code_versions import ship_by_value
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
-from concoord_ray.protocol.commands import Call, CloseSession, Create, Delete, LinkShards, ObjectInfo, encode_message
+from concoord_ray.protocol.commands import (
+    RULES_VERSION,
+    Batch,
+    Call,
+    CloseSession,
+    Create,
+    Delete,
+    LinkShards,
+    ObjectInfo,
+    encode_message,
+)
 from concoord_ray.protocol.families import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
+from concoord_ray.protocol.state_copies import CopyPlan
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
 from tests.state_machine.log import Client, Handle, calling, result
@@ -125,6 +137,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     waiter.park(ids["jobs"], "wait")
     _use_format_2(log.open())
     _use_format_3(log.open())
+    _use_format_4(log.open())
     return holder, ids
 
 
@@ -173,6 +186,27 @@ def _use_format_3(client: Client) -> None:
     client.log.decide(*(client.entry(of_key(visits.object_id, 17, "greet")) for _ in range(2)))
 
 
+def _use_format_4(client: Client) -> None:
+    """Use what format 4 has added, as session 6: ephemeral items, watches of a prefix, actors, and short lives."""
+    servers = _create(client, "servers", concoord.Map)
+    client.call(servers, "version", reader="a watch", prefix="gpu/")
+    for key in ("gpu/0", "cpu/0"):
+        client.call(servers, "set", key, ActorHandle(b"id", "Server", "cluster", b"of Ray"), ephemeral=key == "gpu/0")
+    client.ask(msgspec.structs.replace(_creation("nightly", concoord.Set), ends_with="a process"))
+
+
+def _call_by_state(log: RestoredLog) -> None:
+    """Append the slots of an object that is replicated by state: its creation and a call, and then their copy."""
+    client, slot, machine = log.open(), len(log.batches), log.machines[0]
+    create = msgspec.structs.replace(_creation("dice", app.Dice), by_state=True)
+    entries = client.entry(create), client.entry(calling(machine.objects.next_id, "roll"))
+    calls = Batch(log.time_ns, log.time_ns, entries, rules_version=RULES_VERSION)
+    machine.apply_batch(slot, calls, plan=CopyPlan())
+    copy = machine.take_applied().copy
+    assert copy is not None
+    log.batches += map(encode_message, (calls, msgspec.structs.replace(calls, entries=(), copies=(copy,))))
+
+
 def attributes_by_tag() -> dict[str, str]:
     executor = first_half()[0].log.machines[0]
     todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
@@ -180,7 +214,7 @@ def attributes_by_tag() -> dict[str, str]:
     for each in todo:
         kind = type(each)
         if reduced := tags.reduce_tagged(kind):
-            ordered = getattr(kind, "_fields", ()) or getattr(kind, "__struct_fields__", ())
+            ordered = getattr(kind, "_fields" if isinstance(each, tuple) else "__struct_fields__", ())
             names = ordered or sorted({*getattr(each, "__dict__", ()), *vars(copyreg)["_slotnames"](kind)})
             found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
         for part in gc.get_referents(each):
@@ -238,6 +272,7 @@ def main() -> None:
     write_file(backup, snapshot, ensemble="here", slot=len(log.batches))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
+    _call_by_state(log)
     backup.with_suffix(".log").write_bytes(zlib.compress(encode_message(log.batches)))
     with tempfile.TemporaryDirectory() as folder:
         write_directories(Path(folder), snapshot, log.batches)
