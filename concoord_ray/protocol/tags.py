@@ -6,8 +6,10 @@ tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freel
 - A tag is never changed, removed, or given to something else.
 - If a class gets other attributes, raise its ``version``. The class must still accept the older attributes, through
   defaults on the class or through ``__setstate__``. A release refuses versions that it does not know.
+- So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. New
+  attributes of such a class need a new ``STATE_FORMAT`` instead.
 
-``tests/formats`` records the attributes of each tag and version, and fails if they change.
+``tests/formats`` records the attributes of each tag and version with each format, and fails if they change.
 """
 
 from __future__ import annotations

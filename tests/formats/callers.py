@@ -116,7 +116,7 @@ def description() -> dict[str, Any]:
         "commands": sorted(each.__name__ for each in get_args(Command)),
         "in commands": sent,
         "records": records,
-        "pickled": {name: _shape_of(code) for name, code in _named(_PICKLED).items()},
+        "pickled": {name: _shape_of(code) for name, code in (_named(_PICKLED) | shipped).items()},
         "actors": {
             name: [method for method, _ in inspect.getmembers(cls, inspect.isfunction)]
             for name, cls in _named(_ACTORS).items()

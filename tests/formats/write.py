@@ -2,7 +2,7 @@
 
 A ``.log`` has all slots of a small history, and a ``.backup`` the state in the middle of it. A ``.zip`` has the same
 history as an archive, a replica's directory and an acceptor's directory. Files are never replaced.
-``attributes.json`` gets a line for each new tag or version; its other lines stay as they are.
+``attributes.json`` gets the present attributes of each tag and version.
 """
 
 from __future__ import annotations
@@ -259,7 +259,7 @@ def main() -> None:
     if backup.exists():
         raise SystemExit(f"{backup.name} exists.")
     recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8")) if ATTRIBUTES.exists() else {}
-    ATTRIBUTES.write_text(json.dumps(attributes_by_tag() | recorded, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+    ATTRIBUTES.write_text(json.dumps(recorded | attributes_by_tag(), indent=2, sort_keys=True) + "\n", encoding="utf-8")
     for name in (app.__name__, "dataclasses", "reprlib"):  # Functions take the paths of their modules along.
         ship_by_value(name.partition(".")[0])  # Decided by the true path.
         sys.modules[name].__file__ = name.replace(".", "/") + ".py"
