@@ -460,6 +460,10 @@ class Supervisor:
         """Return whether to fork a standby. A restored state with differences gets one, since none is better."""
         return self._needs_standby and not self._has_own_copy() and not (self.differences and self._standby)
 
+    def _has_to_fork(self) -> bool:
+        """Return whether a standby or a snapshot waits only for the state's copies to be decided."""
+        return (self._needs_standby or self._wants_to_save()) and not self.differences
+
     # Copies of states.
 
     def _has_own_copy(self) -> bool:
@@ -501,8 +505,9 @@ class Supervisor:
             end = min(end, self.fault.slot - self._standby_slot)
         if (own := self.copies.first_own) is not None:
             # A follower waits for the leader's copy. A leader waits for its own only when it has to fork.
-            has_to_fork = (self._needs_standby or self._wants_to_save()) and not self.differences
-            end = min(end, own.slot + 1 - self._standby_slot) if has_to_fork or not self.leads else end
+            end = min(end, own.slot + 1 - self._standby_slot) if self._has_to_fork() or not self.leads else end
+        elif self._is_overruled and self._has_to_fork():
+            end = first  # The job only takes the leader's copy, since the next slot may unsettle the state again.
         values, size_bytes = [], 0
         for value in self._log[first : min(end, first + _JOB_SLOTS)]:
             values.append(value)
