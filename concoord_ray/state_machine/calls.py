@@ -626,6 +626,11 @@ class Calls(TableEffects):
         return self.state.inbound
 
     @override
+    def note_given(self, object_ids: Iterable[int], method: str) -> None:
+        for object_id in object_ids:
+            note_run(self.state, object_id, method)
+
+    @override
     def may_store(self) -> bool:
         return self.state.rules_version > RULES_0_2
 

@@ -74,8 +74,6 @@ class IdempotentCalls:
         is_undoable = bool(flags & MethodFlag.UNDOABLE)
         if flags & MethodFlag.READONLY:
             answer = self.read(session, seq, command)
-            if state.by_state:  # The key keeps the leader's result.
-                note_run(state, command.object_id, command.method)
         elif (executed := self._execute(session, seq, command, may_wait=is_undoable)) is not None:
             answer = executed
         else:
@@ -149,10 +147,14 @@ class IdempotentCalls:
         return Answer(used.outcome, used.payload)
 
     def read(self, session: Session, seq: int, command: Call) -> Answer:
-        """Run a ``@readonly`` method. It need not be deterministic, so the replicas do not compare its result."""
+        """Run a ``@readonly`` method. It need not be deterministic, so the replicas do not compare its result.
+
+        But a cache or an idempotency key may keep what it has computed, so it counts as a run of the object's code.
+        """
         objects = self._calls.state.objects
         context = CallContext(ReadOnlyEffects(self._calls), session.id, seq, command.owner, command.object_id)
         result = objects.call(context, command)
+        note_run(self._calls.state, command.object_id, command.method)
         return result if type(result) is Answer else objects.result(command.object_id, result)
 
     def _execute(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:

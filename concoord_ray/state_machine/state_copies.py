@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -56,7 +57,7 @@ from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state import ReplicatedState, TargetKey
 from concoord_ray.state_machine.tables.by_state import ALL_METHODS, ByState
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
-from concoord_ray.state_machine.tables.groups import Frozen, Group, object_id_of
+from concoord_ray.state_machine.tables.groups import Frozen, Group, Record, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.state_machine.tables.sessions import Answer
 
@@ -166,11 +167,12 @@ class StateCopies:
         """Have an object that differs copied now, and from now on after the methods that are blamed for it."""
         state, (object_id,) = self._calls.state, fault.objects
         state.copied.setdefault(object_id, set())
-        record = state.objects.record(object_id)
+        methods = fault.method.split(", ")
+        record = _blamed(state.objects.record(object_id), methods)
         if record is not None and fault.method and not record.code.is_shipped:
             name, flags = record.info.class_name, record.info.methods
             by_state = state.by_state.setdefault(record.code.id, ByState(name, state.next_slot, ""))
-            by_state.methods |= dict.fromkeys(fault.method.split(", "))
+            by_state.methods |= dict.fromkeys(methods)
             by_state.reason = f"the replicas have had different states after {name}.{' or '.join(by_state.methods)}"
             if reads := [each for each in flags if flags[each] & MethodFlag.READONLY]:
                 by_state.reason += f" (or a @readonly method changes the object, such as {name}.{reads[0]})"
@@ -295,6 +297,13 @@ class StateCopies:
             state.by_state.update(contents.by_state)
             calls.applied.notes = self.notes()
         mark(0, "")
+
+
+def _blamed(record: Record | None, methods: list[str]) -> Record | None:
+    """Return the object whose methods have made ``record`` differ. They may have had it as an argument."""
+    candidates = () if record is None else chain((record,), record.group.objects.values())
+    of_users = (each for each in candidates if not each.code.is_shipped)
+    return next((each for each in of_users if not each.info.methods.keys().isdisjoint(methods)), record)
 
 
 def _load(reader: Reader, group: Group, object_ids: list[int], code_ids: list[bytes], data: bytes, slot: int) -> Loaded:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.errors import Quarantined
-from concoord_ray.objects import Counter
+from concoord_ray.objects import Counter, Map
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import Batch, CallKey, DescribeObject, Resume
+from concoord_ray.protocol.commands import Batch, CallKey, Delete, DescribeObject, Resume
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.saved_state import SavedState
@@ -24,7 +25,7 @@ from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.executor.test_quarantine import QUICK, call, leader_of, others_unharmed, quarantined
 from tests.integration.waiting import until
-from tests.state_machine.log import calling, creation, upgrading
+from tests.state_machine.log import Handle, calling, creation, upgrading
 from tests.state_machine.test_families import of_key
 from tests.support.members import PATIENCE_S, Members, members
 
@@ -57,7 +58,10 @@ class Pids:
 
     def keep_storing(self) -> None:
         self.store()
-        call_later(0.001, self.keep_storing)
+        call_later(0, self.keep_storing)
+
+    def store_in(self, other: Any) -> None:
+        other["pid"] = os.getpid()
 
     @when(lambda self: self.pids)
     def wait(self) -> int:
@@ -147,6 +151,40 @@ def test_the_switch_holds_for_all_keys_of_a_family(here: Members) -> None:
     first = max(here.applied_slots())
     here.client.call(of_key(family, 2, "store"))
     assert [len(each.copies) for each in map(decode_batch, log_of(here, first)) if each.copies or each.mends] == [1]
+
+
+def test_a_difference_in_an_object_among_the_arguments_is_blamed_on_the_called_class(here: Members) -> None:
+    pids, other = create(here, name="giving"), here.create(Map).object_id
+    call(here, pids, "store_in", Handle(other, here.ensemble))
+    await_checks(here)
+    assert len(copies_of(here, other)) == 1
+    assert "After each call of store_in the log gets a copy" in note_on(here, "giving")
+
+
+def test_a_read_that_fills_a_cache_is_followed_by_a_copy(here: Members) -> None:
+    class Lazy:
+        @cached_property
+        def _pid(self) -> int:
+            return os.getpid()
+
+        @readonly
+        def read(self) -> int:
+            return self._pid
+
+    lazy = here.client.call(replace(creation(Lazy), by_state=True)).object_id
+    told = here.client.call(calling(lazy, "read"), readonly=True)
+    await_checks(here)
+    assert [here.state(index, load=True).objects[lazy].instance._pid for index in range(2)] == [told] * 2
+
+
+def test_a_follower_takes_a_snapshot_although_every_slot_needs_a_copy(here: Members) -> None:
+    pids, follower = create(here, by_state=True), here.roles[Role.REPLICA, 1 - leader_of(here)]
+    call(here, pids, "keep_storing")
+    until(lambda: len(call(here, pids, "read")) >= 20)
+    try:
+        assert here._run(asyncio.wait_for(follower.snapshot(max(here.applied_slots())), 4))
+    finally:
+        here.client.call(Delete(pids))
 
 
 def test_a_suspected_class_is_copied_only_while_that_is_cheap(here: Members) -> None:

@@ -306,3 +306,6 @@ class TableEffects(Effects, Protocol):
     @property
     def inbound(self) -> InboundReferences:
         """The references from sessions and deadlines into groups."""
+
+    def note_given(self, object_ids: Iterable[int], method: str) -> None:
+        """Record that a user's method gets these objects as arguments, and so may change them."""

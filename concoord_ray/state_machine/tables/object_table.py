@@ -616,6 +616,8 @@ class ObjectTable:
         arguments = table.arguments(call.args, self._resolver(given), call.values)
         if given and self._join_groups(record, given):  # The group has other classes now, and perhaps other instances.
             return self._storable_arguments(record, call, [])
+        if given and not record.code.is_shipped:
+            self._effects.note_given(given, call.method)
         if table.received or table.imported:
             self.add_classes(record.group, table.classes(), table.imported)
         return arguments
