@@ -61,7 +61,7 @@ logger = logging.getLogger(__name__)
 _LOOK_AGAIN_S = 0.05
 #: How long a member may take to answer, and how long step 4 may take beyond the timeout.
 _ANSWER_S, _TIDY_S = 10.0, 120.0
-#: The old acceptors go on for so long, so that the leader can log the digests of its last replies (Rule R25).
+#: The old acceptors go on for so long, so that the leader can log its last digests and copies (Rules R25, R28).
 _LAST_SLOT_S = 0.2
 #: Stopped members are restarted after so long, before they end with an error. They then find no others, and stay idle.
 _STOPPED_S = 6.0
@@ -239,7 +239,8 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     in_views = {(Role.REPLICA, index) for each in after if each.view for index in each.view.replicas}
     if {each.member for each in after} != set(serving.values()) or not in_views <= serving.keys():
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
-    furthest = max(after, key=lambda each: each.applied_slot)
+    # The leader's state is the one that callers have seen, also if there is no time left to mend a follower's.
+    furthest = max(after, key=lambda each: (each.applied_slot, each.is_leader))
     taking = replicas[Role.REPLICA, furthest.member.index].snapshot.remote(furthest.applied_slot)
     actors.wait([taking], _LAST_SLOT_S)
     _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.

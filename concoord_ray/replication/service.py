@@ -428,6 +428,8 @@ class Service:
         #: leadership has proposed for it.
         self._compare_at_ns: int | None = None
         self._is_comparison_due = False
+        #: Whether the run is being stopped, so that comparisons make no pauses. The role sets it.
+        self.is_stopping = False
         self._comparing_slot = self._uncompared_slot = -1
         self._ticked_at_s = now_s
         #: Every slot below this one is applied here.
@@ -717,7 +719,7 @@ class Service:
         self.stall.tick(now_s)
         self._slow_link.tick(now_s)
         self._notice_leadership(now_s)
-        is_time = self._compare_at_ns is not None and self._compare_at_ns <= self.now_ns(now_s)
+        is_time = self._compare_at_ns is not None and (self.is_stopping or self._compare_at_ns <= self.now_ns(now_s))
         self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
         if now_s - self._digested_at_s >= _DIGESTS_WAIT_S and self._may_stamp():
             self.log_digests(now_s)

@@ -194,8 +194,11 @@ class ReplicaRole(MessageHandler):
 
     def stop_serving(self) -> int:
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""
-        self._is_ending, service = True, self._service
-        return 0 if service is None else service.applied_slot
+        self._is_ending = True
+        if self._service is None:
+            return 0
+        self._service.is_stopping = True
+        return self._service.applied_slot
 
     async def save(self, slot: int) -> None:
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.

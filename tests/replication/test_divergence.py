@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
@@ -167,6 +169,19 @@ def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
             client.call(object_id, method)
         cluster.run(5.0)
         assert sum(batch.compares for batch in batches_since(cluster, first)) == comparisons
+
+
+def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.state_machine.digests._SHORTEST_PAUSE_NS", 1_000_000_000)
+    cluster, client, careless = at_rest()
+    service = cluster.leader.service
+    for _ in range(3):
+        client.call(careless, "add")
+        cluster.run(0.1)
+    assert service.checked_slot < (slot := service.applied_slot)
+    service.is_stopping = True
+    cluster.run(0.1)
+    assert service.checked_slot >= slot
 
 
 # Replicas whose state contradicts a fault record.
