@@ -131,7 +131,8 @@ class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     by_object: dict[int, int]
     #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
     versions: dict[int, dict[str, str]]
-    #: By object id: the budget with which its state was sampled, and the digest. Id 0 has sessions, tokens and time.
+    #: By object id: the budget with which its state was sampled, and the digest. Id 0 has sessions, tokens and time,
+    #: and an object's negated id has its class attributes, globals and caches.
     states: dict[int, tuple[int, bytes]] = {}
 
 

@@ -6,11 +6,15 @@ proportion to its work. The first call of each method is compared at once, so th
 
 Every ``digest_interval_slots`` a sample of all objects is compared too. That covers the shipped classes, and other
 parts of a large state.
+
+After another reply, the object's class attributes, globals and caches are compared too. A copy does not have those, so
+a follower that differs there takes the leader's snapshot, as it does if sessions, tokens or time differ.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -21,6 +25,7 @@ from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
+from concoord_ray.state_machine.tables.user_code import Parts
 
 #: The methods of shipped classes that call a function of the caller's.
 _CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})
@@ -91,7 +96,9 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
         mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
         states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
         if object_id in batch.examines:
-            applied.examined_s += len(sampler.tokens) * _PAUSE_NS_PER_VALUE / 1e9
+            examined, (variables, n_parts) = len(sampler.tokens), _variables_of(record)
+            states[-object_id] = _CLOSE_BUDGET, sampler.digest_of_state(variables, _CLOSE_BUDGET)
+            applied.examined_s += (examined + n_parts + len(sampler.tokens)) * _PAUSE_NS_PER_VALUE / 1e9
         else:
             values += len(sampler.tokens)
     if is_regular:
@@ -105,6 +112,13 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
         own.digests.states.update(states)
         own.ran = ran
     state.first_runs = []
+
+
+def _variables_of(record: Record) -> tuple[list[Any], int]:
+    """Return the class attributes, globals and cached results of an object, and how many parts its code has."""
+    parts = Parts(record.code.classes.values())
+    own_results = {key: each for key, each in (record.caches or {}).items() if each}  # A read may leave empty ones.
+    return [*(parts.values[name] for name in sorted(parts.setters)), own_results], len(parts.values)
 
 
 def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None:
@@ -126,7 +140,7 @@ def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None
         if theirs[1] == digest:
             if object_id not in state.other_states:
                 state.other_replies.pop(object_id, None)
-        elif object_id:
+        elif object_id > 0:
             note_difference(state, object_id, logged.slot, own.ran[object_id])
         else:
             applied.rest_differs_at = logged.slot + 1
@@ -152,5 +166,5 @@ def differences(state: ReplicatedState) -> tuple[FaultRecord, ...]:
 def leave_out(own: OwnDigests, object_ids: Collection[int]) -> None:
     """Remove the digests of these objects, and those of sessions, tokens and time, which depend on them."""
     for digests in (own.digests.by_object, own.digests.states):
-        for object_id in [each for each in digests if each in object_ids or not each]:
+        for object_id in [each for each in digests if abs(each) in object_ids or not each]:
             del digests[object_id]

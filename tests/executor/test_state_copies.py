@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +73,24 @@ class Pids:
     @readonly
     def read(self) -> list[int]:
         return self.pids
+
+
+@cache
+def first_pid() -> int:
+    return os.getpid()
+
+
+class Remembering:
+    """Keeps what differs outside of its own attributes."""
+
+    pid = 0
+
+    def in_cache(self) -> int:
+        return first_pid()
+
+    def in_class(self) -> int:
+        Remembering.pid = Remembering.pid or os.getpid()
+        return Remembering.pid
 
 
 def create(here: Members, *args: Any, name: str | None = None, **fields: Any) -> int:
@@ -298,3 +316,18 @@ def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_o
             here.client.call(of_key(family, 0, "count"))
         with pytest.raises(Quarantined, match=r"stays quarantined.*\.take answers differently"):
             here.client.call(Resume(records[0].objects[0]))
+
+
+@pytest.mark.parametrize("method", ["in_cache", "in_class"])
+def test_an_answer_from_a_cache_or_a_class_attribute_stays_true(method: str) -> None:
+    with members(replicas=2, **QUICK) as two:
+        remembering, old = two.create(Remembering).object_id, leader_of(two)
+        told, follower = call(two, remembering, method), two.roles[Role.REPLICA, 1 - old]
+
+        def is_repaired() -> bool:
+            cls = type(two.state(1 - old, load=True).objects[remembering].instance)
+            return told in (cls.pid, *cls.in_cache.__globals__["first_pid"].entries.values())
+
+        until(is_repaired)
+        until(lambda: not follower._service.state.differs_at)
+        assert quarantined(two) == [set()] * 2

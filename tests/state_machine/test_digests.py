@@ -222,5 +222,5 @@ def test_a_closer_look_finds_what_a_sample_of_a_large_set_misses(log: Log, clien
     for examines, is_found in (((), False), ((worker,), True)):
         log.machines[0].state.ran[worker] = {}
         log.machines[1].state.ran[worker] = {}
-        assert compared(log, examines=examines) == [[worker]] * 2
+        assert compared(log, examines=examines) == [[worker, *(-each for each in examines)]] * 2
         assert bool(log.machines[1].state.other_states) is is_found
