@@ -110,7 +110,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     other_replies: tuple[int, ...] = ()
     #: All differences from the leader's states that are not mended yet: see ``state_machine.digests.differences``.
     differences: tuple[FaultRecord, ...] = ()
-    #: The slot after one at which sessions, tokens or time have differed from the leader's; else 0.
+    #: The slot after one at which sessions, tokens, time or variables have differed from the leader's; else 0.
     rest_differs_at: int = 0
     #: The copy that the executor has made of the last slot, and the checksum of the last one that its state has.
     copy: StateCopy | None = None

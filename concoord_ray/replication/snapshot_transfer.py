@@ -412,7 +412,7 @@ class StateKeeping:
         self._trial_is_due = self._is_asked_to_try = False
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
-        #: The slot at which this follower's sessions, tokens, time or variables have differed from the leader's; else 0.
+        #: The slot at which this follower has differed from the leader in something that no copy has; else 0.
         self.differs_at = 0
 
     @property
