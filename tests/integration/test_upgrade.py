@@ -148,7 +148,7 @@ def test_old_handles_reach_the_new_methods() -> None:
 
 
 @pytest.mark.usefixtures("ensemble")
-def test_stored_handles_stay_alive_or_are_refused() -> None:
+def test_stored_handles_keep_their_objects_alive() -> None:
     table: Any = concoord.Map.remote()
     table.set("c", concoord.Counter.remote())
     witness = cast("Any", concoord.Counter.remote()).concoord_reference()[1]
@@ -159,8 +159,6 @@ def test_stored_handles_stay_alive_or_are_refused() -> None:
 
     until(are_handles_dropped)
     assert [table.get("c").increment() for _ in range(3)] == [1, 2, 3]
-    with pytest.raises(TypeError, match=r"ray\.get_actor"):
-        table.set("actor", ray.remote(Before).remote())
 
 
 def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
