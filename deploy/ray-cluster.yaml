@@ -22,7 +22,7 @@ auth:
 
 # Only who knows the cluster's secret may join or use it; without one, anyone who reaches its ports may run code on these
 # machines. `ray up` makes the secret, ~/.ray/auth_token, and copies it to them.
-auth_mode: token
+auth_mode: token # The launcher knows this from Ray 2.61 on.
 
 # The source that concoord_ray is installed from, and the script that starts the ensemble. Local paths are relative to
 # where `ray up` runs.

@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import site
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
@@ -68,6 +69,8 @@ def pytest_report_header() -> str:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Give the tests and all their processes a home directory of their own, since tokens are kept there."""
+    if sys.version_info < (3, 11):  # Its asyncio leaves this behind after a failed TLS handshake.
+        config.addinivalue_line("filterwarnings", "ignore:unclosed transport <asyncio.sslproto:ResourceWarning")
     if SEED:
         config.option.hypothesis_seed = str(SEED)
     home = tempfile.TemporaryDirectory(prefix="concoord-home-")

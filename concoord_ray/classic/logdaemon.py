@@ -67,7 +67,7 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-class _Console(logging.StreamHandler[Any]):
+class _Console(logging.StreamHandler):  # type: ignore[type-arg]  # Python 3.10 takes no type here.
     """Prints records to standard output. A write error, such as a closed pipe, ends the command through ``ended``."""
 
     def __init__(self, ended: Future[None]) -> None:

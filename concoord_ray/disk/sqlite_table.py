@@ -143,6 +143,10 @@ def sound_rows(path: Path) -> Iterator[Row]:
             connection.execute("PRAGMA locking_mode=EXCLUSIVE")  # Keeps the index of the log in memory.
             _check(path, connection)
             yield from _rows(connection)
+        except sqlite3.OperationalError as error:
+            if size_bytes % _PAGE_BYTES and str(error) == "disk I/O error":  # So newer SQLites call a short read.
+                raise corrupt(path, f"it is cut to {size_bytes} bytes, in the middle of a page") from error
+            raise
         finally:
             connection.close()
 

@@ -709,7 +709,8 @@ def _name_copies(module: str) -> None:
         new = [each for each in type.__subclasses__(base) if identity(each) not in seen]
         seen.update(map(identity, new))
         todo.extend(new)
-    classes = [each for each in todo if each.__module__ == module]
+    # These are all classes of the process, and a metaclass may raise when it is asked for an attribute.
+    classes = [each for each in todo if vars(type)["__dict__"].__get__(each).get("__module__") == module]
     outer: dict[int, type] = {}
     for each in classes:
         for name, inner in vars(each).items():

@@ -132,6 +132,7 @@ def test_errors_of_ray_init_are_reported_in_one_line(
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="the server here sends no TLS alert, as that of Ray does")
 def test_wrong_tls_settings_are_reported_before_ray_tries_them(
     monkeypatch: pytest.MonkeyPatch, certificates: Path
 ) -> None:

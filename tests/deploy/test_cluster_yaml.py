@@ -19,6 +19,7 @@ from tests.support.ray_private import launcher_config, launcher_schema, ray_star
 
 ROOT = Path(__file__).resolve().parents[2]
 SCHEMA = launcher_schema()
+HAS_TOKENS = pytest.mark.skipif("auth_mode" not in SCHEMA["properties"], reason="the file needs Ray 2.61")
 
 
 def config() -> dict[str, Any]:
@@ -38,6 +39,7 @@ def arguments(lines: list[str], program: str) -> list[list[str]]:
     return [shlex.split(re.split(r"[;&|<>]", call)[0]) for call in calls]
 
 
+@HAS_TOKENS
 def test_the_file_matches_rays_schema() -> None:
     jsonschema.validate(config(), SCHEMA)
 
@@ -55,6 +57,7 @@ def test_the_schema_refuses_an_unknown_key() -> None:
         jsonschema.validate(config() | {"head_start_commands": []}, SCHEMA)
 
 
+@HAS_TOKENS
 def test_the_launcher_accepts_the_file_with_its_defaults_filled_in() -> None:
     prepared = launcher_config(config())
     workers = len(config()["provider"]["worker_ips"])
@@ -109,6 +112,7 @@ def test_the_parser_accepts_the_commands_of_the_manual() -> None:
         make_parser().parse_args(shlex.split(command))
 
 
+@HAS_TOKENS
 def test_the_launcher_accepts_the_file_with_a_cloud_provider() -> None:
     cloud = config() | {
         "max_workers": 3,
