@@ -412,6 +412,8 @@ class _Sender(asyncio.Protocol):
 
     async def _secure(self, tls: ssl.SSLContext) -> None:
         """Run the TLS handshake. ``create_server(ssl=...)`` could run it too, but would hide every failure."""
+        # Python 3.10 goes on reading after a pause in ``connection_made``. So ``start_tls`` has to pause anew.
+        self._transport.resume_reading()
         try:
             self._secured = await asyncio.get_running_loop().start_tls(
                 self._transport, self, tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S

@@ -391,6 +391,7 @@ def test_callers_get_an_error_if_a_guard_exits(client: Client) -> None:
 
 def test_the_fault_of_a_constructor_has_its_kind_however_long_the_name_of_its_class(client: Client) -> None:
     """The marker cuts long names short, and so the ``.__init__`` at their end."""
-    client.create(cls := type("Long" * 50, (), {}))  # The first object is compared at once, which sets the marker.
+    cls = type("Long" * 50, (), {"__module__": "long_names"})
+    client.create(cls)  # The first object is compared at once, which sets the marker.
     client.ask(creation(cls))
     assert MARKER.position().fault("crashed").kind is FaultKind.CONSTRUCTOR
