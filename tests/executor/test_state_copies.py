@@ -111,6 +111,8 @@ def copies_of(here: Members, object_id: int) -> list[int]:
 
 
 def await_checks(here: Members) -> None:
+    """Wait until the calls so far are compared, and every replica has checked the leader's digests."""
+    until(lambda: here.roles[Role.REPLICA, leader_of(here)]._service._compare_at_ns is None)
     slot, services = (
         max(here.applied_slots()),
         [each._service for key, each in here.roles.items() if key[0] is Role.REPLICA],
