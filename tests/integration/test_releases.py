@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +11,7 @@ import pytest
 
 from concoord_ray.protocol.releases import RELEASE
 from tests.integration.drivers import ROOT, Driver
+from tests.integration.waiting import until
 from tests.support.last_release import LAST_RELEASE, unpack_last_release
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -67,6 +70,12 @@ names = concoord.get("names", ensemble="new")
 assert sorted(names.take() for _ in range(6)) == list("abcdef")
 assert concoord.inspect("names", ensemble="new").info.class_name == "Declared"
 """
+STAYING = """
+import sys, time, ray, concoord_ray as concoord
+ray.init(sys.argv[1], log_to_driver=False)
+print(concoord.init("new").name)
+time.sleep(900)
+"""
 OWN_PACKAGE = """
 import sys, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False, runtime_env={"py_modules": [concoord]})
@@ -83,12 +92,12 @@ class Releases:
         self.head = Driver("-c", HEAD, cwd=folder, PYTHONPATH=self.old)
         self.address = self.head.line(PATIENCE_S)
 
+    def start(self, release: str, *arguments: str) -> Driver:
+        return Driver(*arguments, cwd=self._folder, PYTHONPATH=release)
+
     def run(self, release: str, *arguments: str) -> str:
-        driver = Driver(*arguments, cwd=self._folder, PYTHONPATH=release)
-        try:
+        with contextlib.closing(self.start(release, *arguments)) as driver:
             return "\n".join(driver.finish(PATIENCE_S))
-        finally:
-            driver.close()
 
     def command(self, release: str, *arguments: str) -> str:
         return self.run(release, "-m", "concoord_ray", *arguments, "--address", self.address)
@@ -115,7 +124,10 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
         assert "account of" in releases.command(release, "ls", "--name", name)
         assert "Objects in use: 0 of" in releases.command(release, "ps", "--name", name)
     assert f"Release {LAST_RELEASE}." in releases.command(new, "status", "--name", "old")
-    assert f"Release {RELEASE}" in releases.command(new, "status", "--name", "new")
+    with contextlib.closing(releases.start(old, "-c", STAYING, address)) as staying:
+        assert staying.line(PATIENCE_S) == "new"
+        shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {LAST_RELEASE}")
+        until(lambda: shown.search(releases.command(new, "status", "--name", "new")))
     releases.command(old, "shutdown", "--name", "old")
     releases.command(new, "shutdown", "--name", "new")
 
