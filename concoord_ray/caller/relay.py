@@ -259,7 +259,7 @@ class _PassedCause(Exception):
 
 
 class _PassedError(Exception):
-    """What ``ray.get`` raises in the server. In the client it is unpickled as what it would raise in a driver."""
+    """An error of ``ray.get`` in the server. The client unpickles it as what it would raise in a driver."""
 
     def __reduce__(self) -> Any:
         return _as_ray_raises, self.args

@@ -137,7 +137,7 @@ class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a slot has left of the groups that are replicated by state (Rule R28), or a piece of that."""
+    """The state, after a slot, of the groups that are replicated by state (Rule R28), or a piece of that."""
 
     slot: int
     #: The checksum of the copy on which its maker had built, and its own (Rule R30).

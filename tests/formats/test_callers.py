@@ -1,4 +1,4 @@
-"""What callers send, receive and unpickle only grows, and callers hold back what an older ensemble does not know."""
+"""The records that callers send, receive and unpickle only grow, and callers hold back each addition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a job or a process has made for itself is deleted when that has ended, and never sooner.
+"""The objects that a job or a process has made for itself are deleted at its end, and never sooner.
 
 The second state machine is restored from a snapshot before every slot.
 """

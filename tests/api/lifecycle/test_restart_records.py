@@ -1,4 +1,4 @@
-"""What an interrupted restart has left in the GCS is finished or undone, and nothing else removes its members."""
+"""An interrupted restart is finished or undone from its records in the GCS, and nothing else removes its members."""
 
 from __future__ import annotations
 
