@@ -191,7 +191,7 @@ def _closed_ports(unreached: Iterable[tuple[str, MemberReport, float]]) -> list[
             ports.add(f"port {target.address.port} ({target.member.role} {target.member.index})")
     return [
         f"{node} cannot be reached at {', '.join(sorted(ports))} from {', '.join(sorted(sources))}, although Ray "
-        f"reaches it. Open the ports, or shut the ensemble down and start it with ports=(low, high)."
+        f"reaches it. Open the ports, or give others as ports=(low, high) to restart(), or to a first init()."
         for node, (sources, ports) in sorted(nodes.items())
     ]
 
