@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.drivers import last_error
 from tests.integration.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -62,10 +63,19 @@ def run_isolated(scenario: Callable[[], None], directory: Path, *, needs: str = 
         "RES_OPTIONS": "attempts:0",  # There is no name server to wait for.
     }
     command = [*_UNSHARE, "sh", "-ec", script, "sh", str(directory), sys.executable]
-    code = subprocess.call(
-        command, cwd=ROOT, env=variables, stdin=subprocess.DEVNULL, start_new_session=True, timeout=1700
-    )
-    assert code == 0, f"see the captured output, and the logs in {directory}"
+    log = directory / "stderr.log"
+    with log.open("wb") as stderr:
+        code = subprocess.call(
+            command,
+            cwd=ROOT,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            stderr=stderr,
+            start_new_session=True,
+            timeout=1700,
+        )
+    sys.stderr.write(written := log.read_text(errors="replace"))
+    assert code == 0, f"{last_error(written)}; see the captured output, and the logs in {directory}"
 
 
 def run_behind_filters(scenario: Callable[[], None], directory: Path) -> None:

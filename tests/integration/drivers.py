@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
+import re
 import signal
 import subprocess
 import sys
@@ -28,6 +29,12 @@ import ray
 import concoord_ray as concoord
 ray.init(address={address!r}, log_to_driver={log_to_driver})
 """
+
+
+def last_error(output: str) -> str:
+    """Return the end of the last traceback in a process's output, as one line for the summary of a test run."""
+    found = re.findall(r'^  File (".*", line \d+).*\n(?:    .*\n)*(\S.*)', output, re.MULTILINE)
+    return " at ".join(reversed(found[-1])) if found else "no traceback"
 
 
 class Driver:
@@ -73,7 +80,8 @@ class Driver:
         while (line := self._lines.get(timeout=timeout_s)) is not None:
             lines.append(line)
         self._lines.put(None)
-        assert self._process.returncode == 0, f"the driver ended with {self._process.returncode}: {self.stderr()}"
+        code, stderr = self._process.returncode, self.stderr()
+        assert code == 0, f"the driver ended with {code}: {last_error(stderr)}\n{stderr}"
         return lines
 
     def send_signal(self, number: signal.Signals) -> None:

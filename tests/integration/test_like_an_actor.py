@@ -381,7 +381,7 @@ def the_handle_of_a_dead_actor_fails_only_when_it_is_called(kind: Kind) -> Any:
     return outcome(found.all.remote()), beside
 
 
-@differs(actor=None, replicated="RuntimeError", documented_as="make the call in the caller")
+@differs(actor=None, replicated="RuntimeError", documented_as="call it in the caller")
 def a_method_calls_an_actor(kind: Kind) -> Any:
     server = ACTORS.plain.remote()
     return outcome(kind.plain.remote(server).ask_last.remote())
