@@ -21,6 +21,7 @@ import logging
 import secrets
 import socket
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
@@ -47,6 +48,7 @@ T = TypeVar("T")
 #: behind no more than that.
 _PIECE_BYTES = 1 << 20
 _START_TIMEOUT_S = 600.0  # Ray may have to install the job's runtime_env.
+_CLOSE_TIMEOUT_S = 5.0
 #: Above the number of acquires that can wait, each of which has a call of ``next_event``.
 _MAX_CONCURRENCY = 1_000_000
 
@@ -120,10 +122,16 @@ class Relay:
         """Start the actor, and wait for it. ``ray.shutdown`` will call ``leave`` first. Raises ConfigurationError."""
 
         def close() -> None:
+            """Ray Client answers a late call by ending whichever connection it has by then, so let none come late."""
             leave()
+            deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
+            while self._carried and not self.is_lost and time.monotonic() < deadline_s:
+                time.sleep(0.005)
             self._is_closed = True
 
         self._is_closed = False
+        #: The keys of the connections whose threads still call the actor.
+        self._carried: set[str] = set()
         before_client_closes(close)
         self.connection_id = worker_id()
         #: Whether Ray Client has given its connection up, and not because of ``ray.shutdown``.
@@ -198,6 +206,7 @@ class Relay:
             _hang_up(far)
             has_ended.set()
 
+        self._carried.add(key)
         with far:
             if self._try("open", key, address):
                 has_ended = threading.Event()
@@ -206,11 +215,14 @@ class Relay:
                     pass
                 _hang_up(far)
                 has_ended.wait()
+        self._carried.discard(key)
 
     def _try(self, method: str, *arguments: Any) -> Any:
         """Call a method once, since a retry could repeat bytes. Return None if the relay or Ray Client is gone."""
+        if self._is_closed or not self.is_connected:
+            return None
         try:
-            return self._wait(getattr(self._actor, method), *arguments) if self.is_connected else None
+            return self._wait(getattr(self._actor, method), *arguments)
         except Exception as error:  # After ``ray.shutdown``, Ray Client raises errors of several kinds.
             logger.info("a connection through Ray Client has ended: %r", error)
             return None
