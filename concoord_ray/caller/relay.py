@@ -129,13 +129,13 @@ class Relay:
                 time.sleep(0.005)
             self._is_closed = True
 
+        #: Whether Ray Client has given its connection up, and not because of ``ray.shutdown``.
+        self.is_lost: bool = False
         self._is_closed = False
         #: The keys of the connections whose threads still call the actor.
         self._carried: set[str] = set()
         before_client_closes(close)
         self.connection_id = worker_id()
-        #: Whether Ray Client has given its connection up, and not because of ``ray.shutdown``.
-        self.is_lost = False
         #: The handles in the results of ``.remote()``. Ray Client does not say when a ref is gone, so they stay.
         self.kept: list[Any] = []
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
