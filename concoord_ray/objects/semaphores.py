@@ -365,8 +365,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         current().effects.settings_changed(self.object_id)
         if self._bound is not None:
             self._bound = value
-            for waiter in [waiter for waiter in self._queue if waiter.note.n > value]:
-                self._queue.remove(waiter)
+            for waiter in self._queue.take_if(lambda waiter: waiter.note.n > value):
                 self._queue.wake(waiter, Raised(ValueError(_too_many(waiter.note.n, value))))
         self._value = value - self._holdings.total
         self._serve()
