@@ -199,6 +199,8 @@ class CallTracker(LeaderClient):
         self.leases: list[float] = []
         #: Why the last request for a session failed, if it did.
         self.refusal: ConcoordError | None = None
+        #: Returns ``KeepAlive.limits``.
+        self.limits: Callable[[], dict[str, float]] = dict
         self._config = boot.config
         self._check_interval_s = _GIVE_UP_AT * boot.config.cancel_timeout_s / _WAIT_CHECKS
         self._description = description
@@ -762,7 +764,7 @@ class CallTracker(LeaderClient):
             self._retry_at_s = now_s + self._config.retransmit_interval_s
             self._send_queued()
         if self._session is not None:
-            self._session.tick(now_s)
+            self._session.tick(now_s, self.limits)
             if self._session.may_be_lost(now_s):  # The ensemble may be out of reach, so report the loss from here.
                 for call in [call for call in self._sent.values() if call.flags & AWAITS_LOSS]:
                     call.end(_TRUE)

@@ -456,6 +456,11 @@ class Window:
         config = self._config
         return len(self._sizes) >= config.max_calls_per_process or self._bytes >= config.max_bytes_per_process
 
+    @property
+    def shares(self) -> tuple[float, float]:
+        """The shares that are in use of the limit on calls, and of that on bytes."""
+        return len(self._sizes) / self._config.max_calls_per_process, self._bytes / self._config.max_bytes_per_process
+
     def enter(self, call: PendingCall) -> None:
         """Count a call, and the bytes of its arguments, as in flight."""
         size_bytes = self._sizes[call] = len(call.command.args) if type(call.command) is Call else 0

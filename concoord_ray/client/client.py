@@ -148,6 +148,7 @@ class Client:
         self.windows = {
             flag: Window(boot.config, self.tracker.is_handing_over, is_for_parking=bool(flag)) for flag in (0, PARKS)
         }
+        self.tracker.limits = self._limits
         self._fast_path = FastPath(self.tracker, self.on_loop)
         #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
@@ -196,6 +197,10 @@ class Client:
     def learn(self, directory: Directory) -> None:
         """Add addresses of members to the client's directory, for example from a ticket or the parent process."""
         self.on_loop(self.tracker.messenger.learn, self.tracker.messenger.me, directory)
+
+    def _limits(self) -> dict[str, float]:
+        calls, size = map(max, zip(*(window.shares for window in self.windows.values()), strict=True))
+        return {"max_calls_per_process": calls, "max_bytes_per_process": size} if calls else {}
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the client's connections, for a forked child to close."""

@@ -690,8 +690,8 @@ class ClientSession:
         """Return whether the lease may have expired, counted from when it was last known to be renewed."""
         return self.id is not None and now_s - self._kept_at_s > self.lease_s
 
-    def tick(self, now_s: float) -> None:
-        """Send keepalives, and acknowledge replies if no call has carried their acknowledgements in time."""
+    def tick(self, now_s: float, limits: Callable[[], dict[str, float]] = dict) -> None:
+        """Send keepalives with these ``limits``, and acknowledge replies if no call has done that in time."""
         is_late = self.id is not None and now_s - self._kept_at_s > 2 * self._keep_alive_interval_s
         self._requests.is_renewal_late = is_late and not self.may_be_lost(now_s)
         if self.id is None or self._requests.leader is None:
@@ -702,6 +702,7 @@ class ClientSession:
                 self._acknowledge_at_s = now_s + self._acknowledge_after_s
         if now_s >= self._keep_alive_at_s:
             self._keep_alive_at_s = now_s + self._keep_alive_interval_s
-            self._requests.outbox.append((self._requests.leader, KeepAlive(self.id, int(now_s * 1e9), RELEASE)))
+            keep_alive = KeepAlive(self.id, int(now_s * 1e9), RELEASE, limits())
+            self._requests.outbox.append((self._requests.leader, keep_alive))
         if self._acknowledge_at_s is not None and now_s >= self._acknowledge_at_s:
             self._requests.submit(Request(self.entry(Acknowledge())), now_s)

@@ -36,6 +36,8 @@ class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
     sent_ns: int
     #: The client's release, for the status.
     release: str = UNNAMED
+    #: The shares that are in use of the limits on the client's calls in flight, for the status.
+    limits: dict[str, float] = {}
 
 
 class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):

@@ -19,7 +19,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import accumulate
 from math import floor, inf
 from typing import Any
@@ -357,6 +357,9 @@ class Readings:
 _HEARD_HEARTBEATS = 5
 #: Disconnected clients are removed from the routes in bulk, once there are at most this many routes per such client.
 _ROUTES_PER_DISCONNECT = 100
+#: The status shows the size of a call or a result that came near the limit for this long.
+_LARGEST_KEPT_S = 900.0
+_OF_CALLERS = ("max_calls_per_process", "max_bytes_per_process")
 _CLIENT = Role.CLIENT
 _ABOUT_STATE = (SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord)
 
@@ -371,6 +374,7 @@ class _Lease:
     until_s: float
     #: The release of the session's process; empty until it has renewed the lease with this replica.
     release: str = ""
+    limits: dict[str, float] = field(default_factory=dict)
 
 
 class Service:
@@ -400,7 +404,9 @@ class Service:
         #: The slow method that clients were last told of, and the earliest time to tell them of another.
         self._in_the_way, self._tell_again_at_s = "", now_s
         self._config = config
-        self._max_payload_bytes = config.max_payload_bytes
+        self._max_payload_bytes, self._large_bytes = config.max_payload_bytes, config.max_payload_bytes // 2
+        #: The size of the largest recent call or result above ``_large_bytes``, and when it came.
+        self._largest_bytes, self._largest_at_s = 0, now_s
         self._clients: dict[Member, None] = {}
         self._routes: dict[tuple[int, int], list[Member]] = {}
         #: Disconnected clients that routes still name. They are removed in bulk, since that means reading every
@@ -520,9 +526,13 @@ class Service:
 
     @property
     def limits(self) -> dict[str, float]:
-        """The shares that are in use of the limits at which calls have to wait."""
+        """The shares that are in use of the limits that this replica and its callers watch. Any thread may ask."""
         queued = max(len(self._backlog), len(self.readings.unanswered))
+        callers = [lease.limits for lease in list(self._leases.values()) if lease.limits and self._leadership[0]]
+        is_recent = self._ticked_at_s - self._largest_at_s < _LARGEST_KEPT_S
         return {
+            **{name: max((each.get(name, 0) for each in callers), default=0) for name in _OF_CALLERS},
+            "max_frame_bytes": is_recent * self._largest_bytes / self._max_payload_bytes,
             "max_queued_commands": queued / self._config.max_queued_commands,
             "max_log_bytes": self.replica.learner.log_bytes / self._config.max_log_bytes,
         }
@@ -700,7 +710,7 @@ class Service:
         if route is not None:
             if self.readings.unanswered:
                 self.readings.answered(key, len(reply.payload))
-            if len(reply.payload) > self._max_payload_bytes:
+            if len(reply.payload) > self._large_bytes and not self._fits(len(reply.payload)):
                 reply = self._too_large(reply.session, reply.seq, "the result of this read", len(reply.payload))
             for client in route:
                 if not self._left or client not in self._left:
@@ -814,7 +824,7 @@ class Service:
             else:
                 self._routes[key] = [client]
                 self.readings.take(entry, size_bytes)
-        elif size_bytes > self._max_payload_bytes:
+        elif size_bytes > self._large_bytes and not self._fits(size_bytes):
             self.to_clients.append((client, self._too_large(*key, "it", size_bytes)))
         elif self._backlog.is_full() or self._log_is_full():
             self.to_clients.append((client, Busy(*key)))
@@ -835,6 +845,13 @@ class Service:
     def _log_is_full(self) -> bool:
         """Return whether the log is full because a replica lags. Commands wait until it catches up or leaves."""
         return self.replica.learner.log_bytes >= self._config.max_log_bytes
+
+    def _fits(self, size_bytes: int) -> bool:
+        """Return whether a large call or result fits into a frame. If so, note its size for the status."""
+        fits, is_stale = size_bytes <= self._max_payload_bytes, self._ticked_at_s - self._largest_at_s > _LARGEST_KEPT_S
+        if fits and (is_stale or size_bytes >= self._largest_bytes):
+            self._largest_bytes, self._largest_at_s = size_bytes, self._ticked_at_s
+        return fits
 
     def _too_large(self, session: int, seq: int, what: str, size_bytes: int) -> Reply:
         error = too_large(seq, what, size_bytes, self._max_payload_bytes)
@@ -876,7 +893,7 @@ class Service:
     def _keeps(self, message: KeepAlive, now_s: float) -> bool:
         """Return whether to answer a ``KeepAlive``. Session 0 only asks whether the leader is alive."""
         if (lease := self._leases.get(message.session)) is not None:
-            lease.release = message.release
+            lease.release, lease.limits = message.release, message.limits
         return message.session == 0 or (self._renew(message.session, now_s) and self._is_connected(now_s))
 
     def _renew(self, session: int, now_s: float) -> bool:

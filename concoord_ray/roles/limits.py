@@ -15,12 +15,15 @@ from concoord_ray.roles.member_directory import MemberReport
 #: The share of a limit, and of a certificate's life, from which the status warns. The alert rules have the same.
 _LIMIT_SHARE, _LIFE_SHARE = 0.8, 0.9
 
-#: By setting: what can be done instead of raising it.
+#: By limit: what can be done instead of raising it.
 _REMEDIES = {
     "max_objects": "Delete objects, or give families an idle_ttl",
     "max_idempotency_keys": "Shorten idempotency_ttl_s",
     "max_parked_calls": "Let fewer calls wait",
-    "max_calls_per_process": "Let fewer calls of one process wait",
+    "max_calls_per_process": "Keep fewer calls of one process in flight",
+    "max_bytes_per_process": "Keep fewer large calls of one process in flight",
+    "max_frame_bytes": "Split large arguments and results",
+    "max_guard_conditions": "Let fewer calls with different arguments wait for the @when guards of one object",
     "max_unacknowledged_bytes": "Keep fewer large results in flight",
     "max_sessions": "Call from fewer processes",
     "max_client_connections": "Call from fewer processes",
@@ -41,7 +44,8 @@ def limit_warnings(reports: Collection[MemberReport], config: Config) -> tuple[s
         share, limit = max((each.limits.get(name, 0) for each in reports), default=0), getattr(config, name)
         if share >= _LIMIT_SHARE:
             text = f"{share:.0%} of {name}={limit} is in use, and calls fail at that limit."
-            found.append(f"{text} {remedy}, or raise it with concoord.restart({name}={2 * limit}).")
+            raising = f", or raise it with concoord.restart({name}={2 * limit})"
+            found.append(f"{text} {remedy}{raising if name in config.__struct_fields__ else ''}.")
     for report in (each for each in reports if life_used(each) >= _LIFE_SHARE):
         end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(end_s for _, end_s in report.certificates)))
         text = f"The TLS certificate on node {report.node_id:.8}, or that of its CA, ends at {end}."

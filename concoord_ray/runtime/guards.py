@@ -7,16 +7,13 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.waiting import WaitQueue
-
-#: The maximum number of different ``GuardInputs`` among the waiting calls of one object. A call whose guard depends
-#: only on the object, and not on the call's arguments, may wait even beyond this limit.
-MAX_DIFFERENT = 1_000
 
 
 @stored("GuardInputs")
@@ -78,6 +75,11 @@ class GuardQueue(Primitive):
     def __len__(self) -> int:
         return sum(map(len, self._queues.values()))
 
+    @property
+    def n_conditions(self) -> int:
+        """The number of different conditions for which calls wait."""
+        return len(self._queues)
+
     def condition(self, call: Call, *, sees_arguments: bool) -> GuardInputs:
         """Return what the guard of a call depends on."""
         return GuardInputs(call.method, call.args, call.values) if sees_arguments else GuardInputs(call.method)
@@ -90,7 +92,7 @@ class GuardQueue(Primitive):
         """Park the current call, whose command is ``call``. Raises Overloaded if there are too many conditions."""
         queue = self._queues.get(condition)
         if queue is None:
-            if len(self._queues) >= MAX_DIFFERENT and condition != GuardInputs(call.method):
+            if len(self._queues) >= Config.max_guard_conditions and condition != GuardInputs(call.method):
                 raise Overloaded(
                     f"{len(self._queues)} calls with different arguments wait in this object already, and the guards "
                     f"of all are evaluated after each call of it. This one cannot wait too; try again when some have "

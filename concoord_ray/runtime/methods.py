@@ -323,7 +323,7 @@ def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
     A guard may also see arguments of the call, by naming them: ``@when(lambda self, n: len(self.items) >= n)`` above
     ``def take(self, n, into=None)``. Such guards cost more: after each call of the object, the guard is
     evaluated once for each different set of arguments among the waiting calls. At most 1,000 different sets may wait in
-    one object (``runtime.guards.MAX_DIFFERENT``). Further calls raise Overloaded.
+    one object (``Config.max_guard_conditions``). Further calls raise Overloaded.
     """
     if not callable(guard):
         raise TypeError(f"@when takes a function of the object, such as lambda self: self.items; not {guard!r}")

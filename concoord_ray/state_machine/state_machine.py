@@ -183,7 +183,7 @@ class StateMachine:
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
             "max_parked_calls": state.n_parked,
-            "max_calls_per_process": max((len(each.parked) for each in sessions), default=0),
+            "max_guard_conditions": state.objects.most_conditions(),
             "max_unacknowledged_bytes": max([kept_bytes, *(each.kept_bytes for each in sessions)]),
             "max_sessions": len(sessions),
         }

@@ -89,7 +89,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Ensemble {{ $labels.ensemble }} uses {{ $value | humanizePercentage }} of {{ $labels.limit }}. Calls fail at that limit."
-          description: "Raise it with concoord.restart({{ $labels.limit }}=...). `concoord status` says how to use less."
+          description: "`concoord status` says how to use less, and how concoord.restart() raises the limit."
 
       - alert: ConcoordCertificateEnding
         expr: max by (ensemble, member) (ray_concoord_certificate_life_used_ratio) >= 0.9

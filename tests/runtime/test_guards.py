@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import (
     Acknowledge,
@@ -19,7 +20,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.runtime import guards
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.threadingobject import DBarrier, DSemaphore
 from tests.state_machine.log import Client, Handle, Log, calling, error, refused, result
@@ -206,7 +206,7 @@ def test_a_guard_is_evaluated_once_for_all_calls_with_the_same_arguments(log: Lo
 
 
 def test_waiting_calls_with_different_arguments_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(guards, "MAX_DIFFERENT", 3)
+    monkeypatch.setattr(Config, "max_guard_conditions", 3)
     log = Log()
     client, producer = log.open(), log.open()
     store = client.create(Store)

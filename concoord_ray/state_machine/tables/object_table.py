@@ -547,6 +547,11 @@ class ObjectTable:
         """Return whether a call waits for its ``@when`` guard in any object."""
         return len(self._waiting) > 0
 
+    def most_conditions(self) -> int:
+        """Return the largest number of different conditions for which calls wait in one object."""
+        records = filter(None, map(self._objects.get, self._waiting))
+        return max((record.guards.n_conditions for record in records), default=0)
+
     def may_be_ready(self, object_id: int | None) -> list[int]:
         """Return the ids of the objects in which a command on ``object_id`` may have made a waiting call's guard true.
 
