@@ -80,7 +80,8 @@ Faults of user code:
   snapshot before it leads. Its own state becomes the ensemble's only if no other replica leads, and the object's error
   then says so.
 - R24. The log may be replayed with other versions of libraries than it first ran with. So batches record which earlier
-  calls raised on the leader, and a call that raises only in a replay is a fault. To keep replays short, snapshots also
+  calls raised on the leader, and a call that raises only in a replay is a fault, unless a later copy of its object
+  replaces what it has left (Rule R28). A follower asks the leader for one. To keep replays short, snapshots also
   become due by age, and an orderly stop leaves a snapshot with nothing to replay.
 
 Calls that cannot be repeated:

@@ -852,6 +852,10 @@ decode_plain = msgspec.msgpack.Decoder().decode
 decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
 
+#: The beginning of the ``cause`` of a call that has raised only here, and the ``method`` of an upgrade that has.
+RAISES_IN_REPLAY, THE_UPGRADE = "returned when it was called, and raises when it is replayed", "the upgrade"
+
+
 def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
     """Return whether the leader saw a call raise in the fault's slot and on the fault's object.
 
@@ -861,6 +865,17 @@ def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
     if batch is None or fault.slot < batch.applied_below - batch.checked_slots:
         return None
     return (fault.slot, fault.objects[0]) in batch.raised
+
+
+def may_be_mended(fault: FaultRecord) -> bool:
+    """Return whether a fault is that of a method or timer which has raised only here, perhaps in another state."""
+    is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
+    return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)
+
+
+def is_mended(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
+    """Return whether one of these copies replaces what a call has left that has raised only here (Rule R24)."""
+    return may_be_mended(fault) and any(it.slot >= fault.slot and fault.objects[0] in it.objects for it in copies)
 
 
 #: The value that fills a gap in the log.

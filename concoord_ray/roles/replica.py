@@ -345,7 +345,7 @@ class ReplicaRole(MessageHandler):
         supervisor.tick(now_s)
         self._monitor.sampled(supervisor.slow_log)
         if not self._is_displaced:
-            service.mending.differences = supervisor.differences
+            service.mending.differences, service.mending.fault = supervisor.differences, supervisor.fault
             service.state.fault_records.stopped_at(supervisor.fault, now_s, supervisor.differences)
             service.stall.slot = supervisor.stuck_slot
             service.held_up(supervisor.slow_log.in_the_way, now_s)

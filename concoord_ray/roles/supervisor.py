@@ -26,6 +26,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
+from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
@@ -36,6 +37,7 @@ from concoord_ray.protocol.commands import (
     Reading,
     StateCopy,
     has_raised,
+    is_mended,
 )
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.execution_marker import Position
@@ -319,6 +321,8 @@ class Supervisor:
             self.copies.chain.add(decided.slot, batch)
             for fault in batch.fault_records:
                 self._obey(fault)
+            if batch.copies and self.fault is not None and self._is_mended(self.fault):
+                self.fault = None
         self._reads += reads
         self._settle()
         if self._pending is None:
@@ -616,12 +620,15 @@ class Supervisor:
     # Faults.
 
     def _unexpected(self, applied: Applied) -> FaultRecord | None:
-        """Find the first call that has raised here but not on the leader (Rule R24)."""
+        """Find the first call that has raised here but not on the leader, and that no copy follows (Rule R24)."""
         for fault in applied.raised if self._standby or self._base else ():
             later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
-            if has_raised(fault, later) is False:
+            if has_raised(fault, later) is False and not self._is_mended(fault):
                 return fault
         return None
+
+    def _is_mended(self, fault: FaultRecord) -> bool:
+        return is_mended(fault, self.copies.chain.after(self.copies.last, NEVER))
 
     def _died(self) -> None:
         self._deaths += 1

@@ -35,6 +35,7 @@ from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
     PLAIN,
+    RAISES_IN_REPLAY,
     REFUSED,
     RULES_0_1,
     RULES_0_2,
@@ -207,7 +208,7 @@ class Calls(TableEffects):
         """Return the answer. If it is an exception, also report it in ``Applied.raised``, for the check of Rule R24."""
         if answer.outcome is Outcome.RAISED:
             error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
-            cause = f"returned when it was called, and raises when it is replayed: {error}"
+            cause = f"{RAISES_IN_REPLAY}: {error}"
             slot, entry = self.state.next_slot, self.marker.entry
             self.applied.raised.append(
                 FaultRecord((object_id,), method, cause, slot, entry, kind, is_missing_code=True)

@@ -22,6 +22,7 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
     RULES_0_1,
     RULES_0_3,
+    THE_UPGRADE,
     Construct,
     Create,
     Delete,
@@ -115,7 +116,7 @@ class Lifecycle:
         with MARKER.blaming(records[0].info.family):
             error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
         if error is not None:
-            return self._calls.note_error(command.object_id, "the upgrade", error)
+            return self._calls.note_error(command.object_id, THE_UPGRADE, error)
         for each in records if command.about.class_id in self._calls.state.by_state else records[:_COMPARED_KEYS]:
             note_run(self._calls.state, each.info.object_id, "migrate")
         answer = value(self._calls.state.objects.info(command.object_id))

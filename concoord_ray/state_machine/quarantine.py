@@ -48,6 +48,7 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     encode_message,
     has_raised,
+    is_mended,
 )
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER, mark
@@ -617,7 +618,8 @@ class _IncidentReplay:
         self._temporary.apply_batch(self._state.next_slot, self._remaining[0], self._fault_records, plan)
         applied = self._temporary.take_applied()
         for fault in applied.raised:
-            if self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False:
+            is_unexpected = self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False
+            if is_unexpected and not is_mended(fault, plan.copies if plan else ()):
                 raise CannotExecute(fault)
         self._remaining.popleft()
 

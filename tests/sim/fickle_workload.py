@@ -38,6 +38,10 @@ class Fickle:
     def draw(self, entry: str) -> str | None:
         return self._drawn.setdefault(entry, f"{entry}~{int(not chance(10))}")
 
+    def confirm(self, drawn: str) -> None:
+        """Raise where another number was drawn."""
+        list(self._drawn.values()).index(drawn)
+
     @readonly
     def look_up(self, entry: str) -> str | None:
         return self._drawn.get(entry)
@@ -76,6 +80,8 @@ class FickleScripts(Scripts):
         drawn = yield self._call(name, what, "draw", entry := f"{self._run_id}-{self._writes}")
         if drawn is None:
             drawn = yield self._call(name, what, "look_up", entry, readonly=True)
+        if isinstance(drawn, str) and what == "fickle" and self._rng.random() < 0.5:
+            yield self._call(name, what, "confirm", drawn)
         if drawn == Raised("Quarantined"):
             yield Ask(name, what, "resume", (), Resume(self._ids[what]))
         elif isinstance(drawn, str) and is_copied:
