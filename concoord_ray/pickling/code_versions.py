@@ -144,7 +144,7 @@ class CommandCache:
             is_plain = is_shared and type(result) in PLAIN_TYPES
             if is_plain or call.effects.can_snapshot(key):
                 entries[key] = result if is_plain or call.effects.can_snapshot(result) else self._unstorable(result)
-            if maxsize is not None and len(entries) > maxsize:
+            while maxsize is not None and len(entries) > maxsize:  # A copy of a state may have added some.
                 entries.popitem(last=False)
         elif call.effects.is_in_log:
             entries.move_to_end(key)

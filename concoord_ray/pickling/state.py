@@ -16,7 +16,7 @@ import pickle
 import sys
 import traceback
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -31,6 +31,7 @@ from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.runtime.limits import or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
 _OURS = __name__.partition(".")[0] + "."
@@ -250,6 +251,13 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
     except _TooLarge:
         return None
     return len(file)
+
+
+def reaches(value: Any, is_meant: Callable[[Any], bool]) -> bool:
+    """Return whether the pickle of a value has an object for which ``is_meant`` is true, or would before it fails."""
+    pickler = _Excerpt(ChunkedBytes(), value, {}, has_ours=True)
+    or_nothing(pickler.dump, value)
+    return any(is_meant(each) for _, each in pickler.memo.copy().values())
 
 
 def is_too_deep(error: BaseException | None) -> bool:

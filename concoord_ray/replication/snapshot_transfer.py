@@ -20,6 +20,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.protocol.state_copies import pause_after_s
 from concoord_ray.replication.catching_up import Lag
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 
@@ -33,6 +34,8 @@ _PATIENCE = 20
 _LONG_PATIENCE = 240
 #: A request is repeated after this multiple of the time that the last answer took, not to flood a slow connection.
 _SLOWER = 4
+#: A repair starts a new executor, so it earns this pause at least. Pauses of the second length in all are not made.
+_REPAIR_PAUSE_S, _FREE_REPAIRS_S = 5.0, 15.0
 #: The snapshot number in a pull that accepts any snapshot which is new enough.
 _ANY = -1
 #: Size of the part of a snapshot in one message.
@@ -385,8 +388,8 @@ class StateKeeping:
     """Gets one replica another's snapshot when it needs one, and sends its own to others.
 
     If a replica needs slots that no log has any more, its log continues from the snapshot. Otherwise it keeps its log,
-    and executes the slots after the snapshot again. It does so with the leader's snapshot if its sessions, tokens or
-    time differ from the leader's, which no copy of a group mends.
+    and executes the slots after the snapshot again. It does so with the leader's snapshot if its sessions, tokens,
+    time or variables differ from the leader's, which no copy of a group mends.
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
     fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a fault record
@@ -414,6 +417,8 @@ class StateKeeping:
         self._sink = SnapshotSink(config)
         #: The slot at which this follower has differed from the leader in something that no copy has; else 0.
         self.differs_at = 0
+        #: Such repairs have the pace of large copies, since every call may make another one necessary.
+        self._repair_at_s = -math.inf
 
     @property
     def is_wrong(self) -> bool:
@@ -507,6 +512,9 @@ class StateKeeping:
             self.install = ChunkedBytes.of(snapshot)
             self.trials.made(Snapshot(header.next_slot, self.install), now_s)
             self._tried()
+            if self.differs_at:
+                pause_s = _REPAIR_PAUSE_S + pause_after_s(len(self.install))
+                self._repair_at_s = max(self._repair_at_s, now_s - _FREE_REPAIRS_S) + pause_s
             self.differs_at = self._in_step_from = 0
             self.fault_records.stopped_at(None, now_s)
             replica.election.is_barred = False
@@ -529,7 +537,7 @@ class StateKeeping:
         is_stopped = self._stopped_slot() is not None and has_waited
         leader, sources = replica.election.leader, replica.peers
         if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
-            if not self._needs_repair():
+            if not self._needs_repair() or now_s < self._repair_at_s:
                 self._sink.stop()
                 return
             sources = tuple(peer for peer in sources if peer == leader)

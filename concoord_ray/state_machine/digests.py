@@ -7,8 +7,9 @@ proportion to its work. The first call of each method is compared at once, so th
 Every ``digest_interval_slots`` a sample of all objects is compared too. That covers the shipped classes, and other
 parts of a large state.
 
-After another reply, the object's class attributes, globals and caches are compared too. A copy does not have those, so
-a follower that differs there takes the leader's snapshot, as it does if sessions, tokens or time differ.
+The **variables** of the code that has run are compared too: class attributes, globals and shared caches. Their key is
+the negative of an object's id. They belong to no group, so no copy has them, and a follower that differs there takes
+the leader's snapshot. So it does if sessions, tokens or time differ, whose key is 0.
 """
 
 from __future__ import annotations
@@ -60,17 +61,22 @@ def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
         return
     if state.by_state and any(each.covers(method) for each in state.by_state_of(record.group).values()):
         state.copied.setdefault(object_id, set()).add(method)
-        return
-    if method in state.ran.get(object_id, ()):
-        return
-    state.ran.setdefault(object_id, {})[method] = None
+        _make_due(state, -object_id)
+    elif method not in state.ran.get(object_id, ()):
+        _make_due(state, object_id)[method] = None
+        if method not in (stored := record.code.stored).tried:
+            record.code.stored = replace(stored, tried=(*stored.tried, method))
+            state.first_runs.append(object_id)
+
+
+def _make_due(state: ReplicatedState, key: int) -> dict[str, None]:
+    """Have an object or its variables compared soon. Return the methods that have run since the last comparison."""
+    methods = state.ran.setdefault(key, {})
     if state.compare_at_ns is None:
         state.uncompared_slot, state.compare_at_ns = state.next_slot, state.paused_until_ns
     elif len(state.ran) >= _MANY_OBJECTS:
         state.compare_at_ns = min(state.compare_at_ns, state.time_ns)
-    if method not in (stored := record.code.stored).tried:
-        record.code.stored = replace(stored, tried=(*stored.tried, method))
-        state.first_runs.append(object_id)
+    return methods
 
 
 def own_digests(state: ReplicatedState, slot: int, applied: Applied) -> OwnDigests:
@@ -90,17 +96,21 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     budgets |= {each: max(_SHARED_BUDGET // len(due), budgets.get(each, _LEAST_BUDGET)) for each in due}
     budgets |= dict.fromkeys(batch.examines, _CLOSE_BUDGET)
     ran = {each: tuple(state.ran.pop(each, ())) for each in budgets}
+    with_codes = {record.group.codes: abs(each) for each in due if (record := objects.usable(abs(each)))}
+    budgets = {each: budget for each, budget in budgets.items() if each > 0}
+    budgets |= {-each: _SAMPLED_BUDGET for each in with_codes.values()}
+    budgets |= {-each: _CLOSE_BUDGET for each in batch.examines}
     sampler, states, values = Sampler(slot), {}, 0
     # The digests of another release may be computed otherwise.
-    for record in filter(None, map(objects.usable, sorted(budgets))) if state.rules_version == RULES_VERSION else ():
-        mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
-        states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
-        if object_id in batch.examines:
-            examined, (variables, n_parts) = len(sampler.tokens), _variables_of(record)
-            states[-object_id] = _CLOSE_BUDGET, sampler.digest_of_state(variables, _CLOSE_BUDGET)
-            applied.examined_s += (examined + n_parts + len(sampler.tokens)) * _PAUSE_NS_PER_VALUE / 1e9
-        else:
-            values += len(sampler.tokens)
+    for key, budget in sorted(budgets.items()) if state.rules_version == RULES_VERSION else ():
+        if (record := objects.usable(abs(key))) is not None:
+            mark(abs(key), "__getstate__", FaultKind.PICKLING)
+            value, searched = (record.instance, 0) if key > 0 else _variables_of(record, -key in batch.examines)
+            states[key] = budget, sampler.digest_of_state(value, budget)
+            if abs(key) in batch.examines:
+                applied.examined_s += (searched + len(sampler.tokens)) * _PAUSE_NS_PER_VALUE / 1e9
+            else:
+                values += searched + len(sampler.tokens)
     if is_regular:
         pause_ns = min(max(values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
         state.compare_at_ns, state.paused_until_ns = None, state.time_ns + pause_ns
@@ -114,11 +124,17 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     state.first_runs = []
 
 
-def _variables_of(record: Record) -> tuple[list[Any], int]:
-    """Return the class attributes, globals and cached results of an object, and how many parts its code has."""
-    parts = Parts(record.code.classes.values())
-    own_results = {key: each for key, each in (record.caches or {}).items() if each}  # A read may leave empty ones.
-    return [*(parts.values[name] for name in sorted(parts.setters)), own_results], len(parts.values)
+def _variables_of(record: Record, is_examined: bool) -> tuple[list[Any], int]:
+    """Return the variables of an object's code, and the work of finding them, in values.
+
+    An examination adds the results that the object has in caches of its own.
+    """
+    parts = Parts((each for code in record.group.codes for each in code.classes.values()), has_items=False)
+    caches = (record.caches or {}) if is_examined else {}
+    own_results = {key: each for key, each in caches.items() if each}  # A read may leave empty ones.
+    # A name that occurs again gets a prime. Classes that arrived together may share a global only until a restore.
+    names = [name for name in sorted(parts.values) if "'" not in name]
+    return [*(parts.values[name] for name in names if name in parts.setters), own_results], 3 * len(names)
 
 
 def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None:
@@ -144,6 +160,7 @@ def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None
             note_difference(state, object_id, logged.slot, own.ran[object_id])
         else:
             applied.rest_differs_at = logged.slot + 1
+            applied.other_variables += tuple(each.class_name for each in [state.objects.info(-object_id)] if each)
 
 
 def note_difference(state: ReplicatedState, object_id: int, slot: int, ran: Collection[str] = ()) -> None:
@@ -166,5 +183,5 @@ def differences(state: ReplicatedState) -> tuple[FaultRecord, ...]:
 def leave_out(own: OwnDigests, object_ids: Collection[int]) -> None:
     """Remove the digests of these objects, and those of sessions, tokens and time, which depend on them."""
     for digests in (own.digests.by_object, own.digests.states):
-        for object_id in [each for each in digests if abs(each) in object_ids or not each]:
+        for object_id in [each for each in digests if each in object_ids or not each]:
             del digests[object_id]

@@ -96,6 +96,7 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
     #: The methods of users' classes that have run since they were last compared, by object id, and when to compare.
+    #: A negative id stands for the variables of that object's code.
     ran: dict[int, dict[str, None]] = {}
     compare_at_ns: int | None = None
     #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.

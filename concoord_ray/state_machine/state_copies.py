@@ -3,15 +3,15 @@
 Every replica executes every slot, whatever its classes do. If code has run that cannot be repeated, the leader's
 result then replaces the others'. A copy therefore has all that such code can change:
 
-- the data of the groups;
+- the data of the groups, and the cached results that these refer to;
 - the references into them: parked calls, timers, held primitives, and grants that a cancellation could undo;
 - the answers and idempotency keys of the slot;
 - the counter of fencing tokens, and the tokens that other objects have got from it meanwhile.
 
 Making and taking a copy both detach the references and attach them again, so that they end up in the same order.
 
-A copy does not have class attributes and globals. Nor can it create or delete objects, or merge groups: a replica whose
-execution has differed in that respect has a fault, and takes another's snapshot.
+A copy does not have the other variables of the code (``digests``). Nor can it create or delete objects, or merge
+groups: a replica whose execution has differed in that respect has a fault, and takes another's snapshot.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ import msgspec
 
 from concoord_ray.pickling.state import without_collections
 from concoord_ray.pickling.values import plain_arguments
-from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     PLAIN,
@@ -66,11 +65,27 @@ _MENDED_KEYS_NS = 5_000_000_000
 _MENDED_ANSWER_BYTES = 64 << 10
 
 
+class _CopiedGroup(msgspec.Struct, array_like=True):
+    """The sorted ids of a group's objects and codes, and the result of ``Writer.write_copy``."""
+
+    object_ids: list[int]
+    code_ids: list[bytes]
+    data: bytes
+    results: bytes
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.data) + len(self.results)
+
+
+def _ids_of(group: Group) -> tuple[list[int], list[bytes]]:
+    return sorted(group.objects), sorted(code.id for code in group.codes)
+
+
 class _CopiedState(msgspec.Struct, array_like=True):
     """The ``data`` of a ``StateCopy``."""
 
-    #: The ids of each group's objects and codes, and its pickled data.
-    groups: list[tuple[list[int], list[bytes], bytes]]
+    groups: list[_CopiedGroup]
     #: Each target is a ``TargetKey``. ``Frozen.waiters`` are the parked calls.
     references: Frozen
     waiting_keys: list[WaitingKey]
@@ -222,13 +237,13 @@ class StateCopies:
         by_state: dict[bytes, ByState] = {}
         for group in groups:
             try:
-                data = bytes(writer.write(group, [target for _, target in targets.get(group, {}).values()]))
+                written = writer.write_copy(group, [target for _, target in targets.get(group, {}).values()])
             except SnapshotFailed as error:
                 fault = snapshot.fault_of(error, group)
                 raise CannotExecute(msgspec.structs.replace(fault, slot=slot, entry=AFTER_ENTRIES)) from error
-            parts.append((sorted(group.objects), sorted(code.id for code in group.codes), data))
+            parts.append(part := _CopiedGroup(*_ids_of(group), *written))
             for each in (of_group := state.by_state_of(group)).values():
-                each.note_copy(len(data), {method for it in group.objects for method in state.copied.get(it, ())})
+                each.note_copy(part.size_bytes, {method for it in group.objects for method in state.copied.get(it, ())})
             by_state |= of_group
         if is_mend:  # The replicas may have answered differently in earlier slots too.
             kept = (session.reply(seq) for session in state.sessions.values() for seq in session.answers)
@@ -251,9 +266,9 @@ class StateCopies:
         state, loaded = calls.state, {}
         calls.marker.slot, calls.marker.entry = copy.slot, AFTER_ENTRIES
         reader = Reader(state.objects.library, calls)
-        for object_ids, code_ids, data in contents.groups:
-            for group in self._groups(object_ids[:1]):  # A group that is frozen here gets its copies when it resumes.
-                loaded[group] = _load(reader, group, object_ids, code_ids, data, copy.slot)
+        for part in contents.groups:
+            for group in self._groups(part.object_ids[:1]):  # A frozen group gets its copies when it resumes.
+                loaded[group] = _load(reader, group, part, copy.slot)
         _detach(state, list(loaded))
         for group, each in loaded.items():
             for record in group.objects.values():
@@ -277,7 +292,7 @@ class StateCopies:
     def _finish(self, contents: _CopiedState, groups: Sequence[Group], references: Frozen, mended: set[int]) -> None:
         """Do what making and taking a copy have in common: end comparisons, pace large groups, attach references."""
         calls = self._calls
-        state, sizes = calls.state, {object_ids[0]: len(data) for object_ids, _, data in contents.groups}
+        state, sizes = calls.state, {part.object_ids[0]: part.size_bytes for part in contents.groups}
         for object_id in mended:
             state.forget_differences(object_id)
             state.ran.pop(object_id, None)
@@ -306,18 +321,18 @@ def _blamed(record: Record | None, methods: list[str]) -> Record | None:
     return next((each for each in of_users if not each.info.methods.keys().isdisjoint(methods)), record)
 
 
-def _load(reader: Reader, group: Group, object_ids: list[int], code_ids: list[bytes], data: bytes, slot: int) -> Loaded:
+def _load(reader: Reader, group: Group, part: _CopiedGroup, slot: int) -> Loaded:
     """Unpickle the copy of a group. Raises CannotExecute."""
     cause = "failed: it has other objects or classes than this replica's group"
     try:
-        if (sorted(group.objects), sorted(code.id for code in group.codes)) == (object_ids, code_ids):
-            return reader.load(group, ChunkedBytes.of(data))
+        if _ids_of(group) == (part.object_ids, part.code_ids):
+            return reader.load_copy(group, part.data, part.results)
     except BaseException as error:  # User code may raise anything.
         if is_out_of_memory(error):
             raise
         cause = f"failed: {summary_of(error)}"
     where = slot, AFTER_ENTRIES, FaultKind.REPLY
-    raise CannotExecute(FaultRecord((object_ids[0],), "loading its state from the log", cause, *where, True))
+    raise CannotExecute(FaultRecord((part.object_ids[0],), "loading its state from the log", cause, *where, True))
 
 
 def _without_none(references: Frozen) -> Frozen:

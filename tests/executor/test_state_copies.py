@@ -49,6 +49,10 @@ class Pids:
         self.store()
         return self.pids[-1]
 
+    def confirm(self, pid: int) -> None:
+        self.pids.remove(pid)
+        self.calls += 1
+
     def count(self) -> int:
         self.calls += 1
         return self.calls
@@ -80,6 +84,11 @@ def first_pid() -> int:
     return os.getpid()
 
 
+@cache
+def listed(key: int) -> list[int]:
+    return [key, os.getpid()]
+
+
 class Remembering:
     """Keeps what differs outside of its own attributes."""
 
@@ -91,6 +100,20 @@ class Remembering:
     def in_class(self) -> int:
         Remembering.pid = Remembering.pid or os.getpid()
         return Remembering.pid
+
+    @readonly
+    def tell(self) -> int:
+        return os.getpid()
+
+    def silently(self) -> None:
+        self.in_class()
+
+    def hold_results(self) -> list[Any]:
+        self.results = [listed(os.getpid()), listed(0)]
+        return self.results
+
+    def held(self) -> tuple[list[Any], bool]:
+        return self.results, all(each is listed(each[0]) for each in self.results)
 
 
 def create(here: Members, *args: Any, name: str | None = None, **fields: Any) -> int:
@@ -179,6 +202,22 @@ def test_a_difference_in_an_object_among_the_arguments_is_blamed_on_the_called_c
     await_checks(here)
     assert len(copies_of(here, other)) == 1
     assert "After each call of store_in the log gets a copy" in note_on(here, "giving")
+
+
+def test_a_call_that_raises_only_in_a_state_that_differs_is_mended_like_that_state(here: Members) -> None:
+    pids = create(here, name="confirming")
+    with pytest.MonkeyPatch.context() as patch:  # Else the first difference might be mended before the second call.
+        patch.setattr("concoord_ray.replication.divergence.Mending.receive", lambda *_: None)
+        call(here, pids, "confirm", call(here, pids, "take"))
+        call(here, pids, "store")
+        until(lambda: here.roles[Role.REPLICA, 1 - leader_of(here)]._supervisor.fault)
+    until(lambda: copies_of(here, pids))
+    await_checks(here)
+    machine = StateMachine(here.ensemble)
+    saved = SavedState(here.ensemble, values=tuple(log_of(here)))
+    machine.restore(asyncio.run(replay(here.boot(Role.REPLICA, 0), saved)))
+    assert (machine.quarantined, machine.objects[pids].instance.calls) == ((), 1)
+    assert stored_by_each(here, pids) == [machine.objects[pids].instance.pids] * 2 == [call(here, pids, "read")] * 2
 
 
 def test_a_read_that_fills_a_cache_is_followed_by_a_copy(here: Members) -> None:
@@ -320,11 +359,22 @@ def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_o
             here.client.call(Resume(records[0].objects[0]))
 
 
-@pytest.mark.parametrize("method", ["in_cache", "in_class"])
-def test_an_answer_from_a_cache_or_a_class_attribute_stays_true(method: str) -> None:
+def test_a_copy_has_the_cached_results_that_its_object_holds() -> None:
+    with members(**QUICK) as here:
+        remembering = here.client.call(replace(creation(Remembering), by_state=True)).object_id
+        told = call(here, remembering, "hold_results")
+        here.restart(Role.REPLICA)
+        assert (call(here, remembering, "held"), quarantined(here)) == ((told, True), [set()])
+
+
+@pytest.mark.parametrize(("method", "by_state"), [("in_cache", False), ("in_cache", True), ("silently", False)])
+def test_what_the_leader_has_in_a_cache_or_a_class_attribute_stays_true(
+    method: str, by_state: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     with members(replicas=2, **QUICK) as two:
-        remembering, old = two.create(Remembering).object_id, leader_of(two)
-        told, follower = call(two, remembering, method), two.roles[Role.REPLICA, 1 - old]
+        remembering, old = two.client.call(replace(creation(Remembering), by_state=by_state)).object_id, leader_of(two)
+        call(two, remembering, method)
+        told, follower = two.client.call(calling(remembering, "tell"), readonly=True), two.roles[Role.REPLICA, 1 - old]
 
         def is_repaired() -> bool:
             cls = type(two.state(1 - old, load=True).objects[remembering].instance)
@@ -332,4 +382,5 @@ def test_an_answer_from_a_cache_or_a_class_attribute_stays_true(method: str) -> 
 
         until(is_repaired)
         until(lambda: not follower._service.state.differs_at)
+        assert caplog.text.count("cached results of Remembering have differed") == 1
         assert quarantined(two) == [set()] * 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
 
 import pytest
@@ -33,6 +34,7 @@ class Scorer:
         model = {"shared": load, "own": self.own, "made": self.made, "lazy": lambda _: self.lazy}[where](name)
         model.uses += 1
         if name == "later": model.extra = (each for each in "ab")
+        if name == "owned": model.extra = self
         return model.uses
     def keep(self): self.model = load("later")
 """
@@ -57,8 +59,9 @@ def uses(client: Client, scorer: int, where: str, name: str) -> list[int]:
     return [client.call(scorer, "use", where, name) for _ in range(2)]
 
 
-@pytest.mark.parametrize("name", ["large", "later", "unloadable"])
-@pytest.mark.parametrize("where", ["shared", "own"])
+@pytest.mark.parametrize(
+    ("where", "name"), [*product(("shared", "own"), ("large", "later", "unloadable")), ("shared", "owned")]
+)
 def test_all_replicas_drop_a_result_that_no_snapshot_can_hold_at_one_slot(load: Load, where: str, name: str) -> None:
     log = SweptLog()
     client, cls = log.open(), load(SOURCE).Scorer

@@ -161,7 +161,7 @@ def compared(log: Log, **fields: Any) -> list[list[int]]:
     for machine in log.machines:
         machine.apply_batch(machine.next_slot, Batch(0, 0, (), digests=tuple(digests[0])))
     log._slot += 2
-    return [[object_id for each in own for object_id in each.states if object_id] for own in digests]
+    return [[object_id for each in own for object_id in each.states if object_id > 0] for own in digests]
 
 
 def test_the_first_call_of_a_method_is_compared_at_once_and_later_ones_after_a_pause(log: Log, client: Client) -> None:
@@ -169,7 +169,7 @@ def test_the_first_call_of_a_method_is_compared_at_once_and_later_ones_after_a_p
     assert log.applied.compare_at_ns is None
     small, large = client.create(Worker), client.create(Worker, list(range(10_000)))
     client.call(small, "add")
-    assert [list(each.states) for each in log.applied.digests] == [[small]]
+    assert [list(each.states) for each in log.applied.digests] == [[-small, small]]
     assert compared(log) == [[large]] * 2
     pauses_s = []
     for _ in range(2):
@@ -222,5 +222,5 @@ def test_a_closer_look_finds_what_a_sample_of_a_large_set_misses(log: Log, clien
     for examines, is_found in (((), False), ((worker,), True)):
         log.machines[0].state.ran[worker] = {}
         log.machines[1].state.ran[worker] = {}
-        assert compared(log, examines=examines) == [[worker, *(-each for each in examines)]] * 2
+        assert compared(log, examines=examines) == [[worker]] * 2
         assert bool(log.machines[1].state.other_states) is is_found

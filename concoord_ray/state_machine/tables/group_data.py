@@ -40,8 +40,16 @@ from typing_extensions import override
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
-from concoord_ray.pickling.code_versions import PYTHON, CommandCache, LruCache, OtherPython, fields_of
-from concoord_ray.pickling.state import DroppingPickler, StatePickler, failure, fault_of, is_too_deep, runs_to_restore
+from concoord_ray.pickling.code_versions import PYTHON, CommandCache, LruCache, OtherPython
+from concoord_ray.pickling.state import (
+    DroppingPickler,
+    StatePickler,
+    failure,
+    fault_of,
+    is_too_deep,
+    reaches,
+    runs_to_restore,
+)
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
@@ -63,7 +71,7 @@ from concoord_ray.runtime.limits import deep_stack, or_nothing
 from concoord_ray.runtime.methods import static
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
-from concoord_ray.state_machine.tables.user_code import Code, Library, Parts, StoredCode, state_in_code
+from concoord_ray.state_machine.tables.user_code import Code, Exports, Library, StoredCode, state_in_code, whole_digest
 
 Reference = tuple[Any, ...]
 #: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
@@ -166,7 +174,8 @@ class _DataPickler(StatePickler):
         super().__init__(self._output)
         self._writer = writer
         self._runs_to_restore: dict[type, bool] = {}
-        self._by_name: dict[int, tuple[Any, Any]] = {}
+        #: The functions and classes that are pickled by name, by identity, each with its ``__reduce__`` tuple.
+        self.by_name: dict[int, tuple[Any, Any]] = {}
         #: The records of the group's objects, and the ids of its deleted objects, by the identity of their instances.
         self._records: dict[int, Record] = {}
         self._deleted: dict[int, int] = {}
@@ -197,8 +206,8 @@ class _DataPickler(StatePickler):
     @override
     def reducer_override(self, obj: Any) -> Any:
         kind, at = type(obj), identity(obj)
-        if at in self._by_name:
-            return self._by_name[at][1]
+        if at in self.by_name:
+            return self.by_name[at][1]
         if at in self.exports:
             return _supplied, ("code", *self._reference(at))
         if obj is self._writer.effects:
@@ -238,7 +247,7 @@ class _DataPickler(StatePickler):
             # A function that a method has created keeps sharing the method's globals.
             reduced = with_globals(reduced, _Globals(*self.exports[identity(obj.__globals__)]))
         if reduced is NotImplemented or len(reduced) == 2:
-            self._by_name[identity(obj)] = obj, reduced
+            self.by_name[identity(obj)] = obj, reduced
         else:
             self.restores_itself |= runs_to_restore(obj)
         return reduced
@@ -385,7 +394,7 @@ class _Sweeper(_OutOfOrder):
         kind: Any = type(obj)
         if kind is CommandCache:
             self._writer.caches.setdefault(obj.version, {})[obj] = None
-            self.sweep(obj.version, obj.entries)
+            self.sweep(obj.version, obj.entries, is_in_code=obj.version is not None)
         elif kind is LruCache and self._drops(obj):  # Python's own cache can only be cleared as a whole.
             obj.cache_clear()
         for name in _cached_properties(kind):
@@ -393,18 +402,20 @@ class _Sweeper(_OutOfOrder):
                 del vars(obj)[name]
         return super().reducer_override(obj)
 
-    def sweep(self, version: bytes | None, entries: dict[Any, Any]) -> None:
+    def sweep(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
         """Sweep results of the caches that have this version. It is mostly enough to try them all at once."""
-        items = list(entries.items())
-        for key, _ in filter(self._drops, items) if fault_of(items, self._records) else ():
+        items, drops = list(entries.items()), partial(self._drops, is_in_code=is_in_code)
+        is_faulty = fault_of(items, self._records) or (is_in_code and reaches(items, self._writer.is_state))
+        for key, _ in filter(drops, items) if is_faulty else ():
             del entries[key]
             for cache in () if version is None else self._writer.caches[version]:
                 cache.was_swept = True
                 self._writer.swept[self._output.object_id] = getattr(cache, "__qualname__", "A function")
 
-    def _drops(self, value: Any) -> bool:
+    def _drops(self, value: Any, *, is_in_code: bool = False) -> bool:
         mark(self._output.object_id, "__getstate__", FaultKind.PICKLING)
         drops = (fault := fault_of([value], self._records)) is not None and not fault.is_depth
+        drops = drops or (is_in_code and reaches(value, self._writer.is_state))
         self.has_dropped |= drops
         return drops
 
@@ -434,9 +445,8 @@ class Writer:
         #: The caches that sweeps have met, by their version, and the codes that they have gone through.
         self.caches: dict[bytes | None, dict[CommandCache, None]] = {}
         self._swept_codes: set[Code] = set()
-        self._reader = Reader(library, effects)
+        self._library, self._reader = library, Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
-        self._with_collections: set[Code] = set()
         self._plain, self._for_collections = _DataPickler(self), _CollectionPickler(self)
 
     def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
@@ -465,6 +475,14 @@ class Writer:
         self._retried(partial(self._pickle, pickler, group, value), group, targets)
         return Reached(set(pickler.reached), pickler.through_primitives, pickler.classes)
 
+    def is_state(self, obj: Any) -> bool:
+        """Return whether a value is a primitive or of a replicated class, so that code must not refer to it."""
+        return issubclass(type(obj), Primitive) or type(obj) in self._replicated_classes
+
+    @cached_property
+    def _replicated_classes(self) -> set[type]:
+        return {code.cls for code in self._library.codes.values() if code.interface is not None}
+
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
         """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
         if self.effects.rules_version <= RULES_0_3 or group.data is not None:
@@ -490,8 +508,8 @@ class Writer:
         return pickle_it()
 
     def _write(self, group: Group, value: Any) -> ChunkedBytes:
-        self._exports_of(group.codes)
-        pickler = self._plain if self._with_collections.isdisjoint(group.codes) else self._for_collections
+        has_collections = any(self._reader.parts(code).has_collections for code in group.codes)
+        pickler = self._for_collections if has_collections else self._plain
         data = None
         try:
             data = self._pickle(pickler, group, value)
@@ -518,20 +536,37 @@ class Writer:
             for code in reversed(codes):
                 parts = self._reader.parts(code)
                 self.referred.setdefault(code.id, {})
-                if any(type(each) in (list, dict, set, bytearray) for each in parts.values.values()):
-                    self._with_collections.add(code)
                 self.bytecode.update((identity(each), name) for name, each in parts.bytecode.items())
-                names = {identity(each): name for name, each in code.all_names().items()}
-                references = [
-                    *((each, ("globals", name)) for name, each in parts.namespaces.items()),
-                    *((each, ("part", name)) for name, each in parts.shareable()),
-                    *(
-                        (each, ("class", id_, names.get(identity(each), ""), fields_of(each)))
-                        for id_, each in code.classes.items()
-                    ),
-                ]
-                exports.update((identity(each), (code.id, reference)) for each, reference in references)
+                exports.update(parts.references)
         return self._exports[codes]
+
+    def _without_parts(self, codes: tuple[Code, ...]) -> _Exports:
+        return {at: each for at, each in self._exports_of(codes).items() if each[1][0] != "part"}
+
+    def write_copy(self, group: Group, targets: Sequence[Any]) -> tuple[bytes, bytes]:
+        """Return a group's data, and the cached results that they refer to, which other replicas may not have.
+
+        Raises SnapshotFailed. ``Reader.load_copy`` reads the two.
+        """
+        self._plain.by_name = self._for_collections.by_name = self._reader.parts(group.codes[-1]).by_name
+        data, results = bytes(self.write(group, targets)), {}
+        for code in group.codes:
+            parts = code.exports = self._reader.parts(code)
+            for name, key in filter(None, map(parts.results.get, self.referred[code.id])):
+                if key in parts.values[name]:  # Else a sweep has dropped it.
+                    results[code.id, name, key] = parts.values[name][key]
+            self.referred[code.id].clear()
+        if not results:
+            return data, b""
+        pickler = _OutOfOrder(self)
+        pickler.exports = self._without_parts(group.codes)
+        try:
+            with deep_stack(), saving(self.effects):
+                return data, bytes(pickler.write(group, results))
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise failure(error, _instances(group)) from error
 
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
@@ -543,7 +578,7 @@ class Writer:
         changed = parts.changed(stored, self.effects.rules_version)
         copies = dict(stored.copies)
         pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
-        pickler.exports = {at: each for at, each in self._exports_of((code,)).items() if each[1][0] != "part"}
+        pickler.exports = self._without_parts((code,))
         for name in (*changed, *self.referred[code.id]):
             with deep_stack(), saving(self.effects):
                 copies[name] = bytes(self._retried(partial(pickler.write, user, parts.values[name]), user))
@@ -643,7 +678,9 @@ class Reader:
     def __init__(self, library: Library, effects: Effects) -> None:
         self._library = library
         self._effects = effects
-        self._parts: dict[Code, Parts] = {}
+        self._parts: dict[Code, Exports] = {}
+        #: The variables that the data refer to and that their code no longer has, by the code's id and their name.
+        self._former: dict[tuple[bytes, str], Any] = {}
         self._table = ClassTable(library.by_id)
         self._object_id = 0
         #: ``Frozen.new_ids`` and ``Frozen.shift`` of the data that are being loaded.
@@ -654,10 +691,10 @@ class Reader:
     def _makers(self) -> Makers:
         return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
 
-    def parts(self, code: Code) -> Parts:
+    def parts(self, code: Code) -> Exports:
         """Return the functions and variables of a loaded ``Code``."""
         if code not in self._parts:
-            self._parts[code] = Parts(code.classes.values())
+            self._parts[code] = code.exports if code.exports and code.exports.is_current() else Exports(code)
         return self._parts[code]
 
     def load_code(self, group: Group, code: Code) -> None:
@@ -683,6 +720,18 @@ class Reader:
             (instances, guards, targets, *caches), deleted = self._unpickle(data)
         by_id = self._by_new_id
         return Loaded(by_id({**instances, **deleted}), by_id(guards), targets, by_id(dict(*caches)))
+
+    def load_copy(self, group: Group, data: bytes, results: bytes) -> Loaded:
+        """Do ``load`` with what ``Writer.write_copy`` has returned. An equal result stays in its cache, and shared."""
+        if results:
+            mark(object_id := next(iter(group.objects)), "__setstate__")
+            with loading(self._effects, object_id):
+                for (code_id, name, key), result in self._unpickle(ChunkedBytes.of(results))[0].items():
+                    entries = self.parts(self._library.codes[code_id]).values[name]
+                    if key not in entries or whole_digest(entries[key]) != whole_digest(result):
+                        entries[key] = result
+            self._parts.clear()
+        return self.load(group, ChunkedBytes.of(data))
 
     def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
         return {self._new_ids.get(object_id, object_id): each for object_id, each in by_id.items()}
@@ -734,7 +783,8 @@ class Reader:
             return code.classes[name]
         if kind == "globals":
             return self.parts(code).namespaces[name]
-        values = self.parts(code).values
-        if name not in values:  # Other objects have changed the variable while this group was frozen.
-            values[name] = self._unpickle(ChunkedBytes.of(code.stored.copies[name]))[0]
-        return values[name]
+        if name in self.parts(code).values:
+            return self.parts(code).values[name]
+        if (code_id, name) not in self._former:  # Other objects have changed the variable while this group was frozen.
+            self._former[code_id, name] = self._unpickle(ChunkedBytes.of(code.stored.copies[name]))[0]
+        return self._former[code_id, name]

@@ -14,10 +14,12 @@ Invariant: a ``Code`` is in the ``Library`` exactly while some group lists it. T
 from __future__ import annotations
 
 import enum
+import gc
 import operator
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import cached_property, partial
+from itertools import chain, islice
 from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, TypeVar
 
@@ -31,6 +33,7 @@ from concoord_ray.pickling.code_versions import (
     CommandCache,
     OtherPython,
     StateProperty,
+    fields_of,
     goes_by_value,
     is_dispatcher,
     name_of,
@@ -88,7 +91,7 @@ class StoredCode(msgspec.Struct, frozen=True):
 class Code:
     """A class with all the code that it uses. ``cls`` is None until the class is unpickled."""
 
-    __slots__ = ("classes", "cls", "id", "interface", "is_shipped", "names", "stored", "users")
+    __slots__ = ("classes", "cls", "exports", "id", "interface", "is_shipped", "names", "stored", "users")
 
     def __init__(self, stored: StoredCode) -> None:
         self.id = stored.id
@@ -101,6 +104,8 @@ class Code:
         self.names: dict[str, Any] = {}
         #: The last argument of ``interface_of``, and its result.
         self.interface: tuple[_Interface, _Interface] | None = None
+        #: The last copy of a state has found these, and the next can use them if no variable has changed.
+        self.exports: Exports | None = None
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -157,7 +162,7 @@ class Code:
 
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
-        self.cls = cls
+        self.cls, self.exports = cls, None
         self.classes = {version_of(each).id: each for each in classes}
         self.names = {version_of(each).full_name: each for each in reversed(self.classes.values())}
         self.names.pop("", None)
@@ -274,7 +279,8 @@ class Library:
 class Parts:
     """Finds the functions and variables of classes, and names them, as in "shop:Shop.sell" or "shop:PRICES"."""
 
-    def __init__(self, classes: Iterable[Any]) -> None:
+    def __init__(self, classes: Iterable[Any], *, has_items: bool = True) -> None:
+        """Without ``has_items``, the items of containers and the results of caches get no names of their own."""
         self.values: dict[str, Any] = {}
         #: The names of the class attributes and globals.
         self.variables: list[str] = []
@@ -285,9 +291,15 @@ class Parts:
         self.namespaces: dict[str, dict[str, Any]] = {}
         #: The bytecode of functions, also of nested ones.
         self.bytecode: dict[str, CodeType] = {}
+        #: For each cached result, and each item in one: the name of the cache's entries, and its key.
+        self.results: dict[str, tuple[str, Any]] = {}
+        self._has_items = has_items
+        #: Views of all that was searched.
+        self._containers: list[Collection[Any]] = []
         self._seen: set[Any] = set()
         self._functions: list[tuple[str, FunctionType]] = []
         for cls in (each for each in classes if issubclass(type(each), type)):
+            self._containers += vars(cls).keys(), vars(cls).values()
             for key, value in sorted(vars(cls).items()):
                 is_internal = key == "_abc_impl" or key[:1] == key[-1:] == "_"
                 if not is_internal or issubclass(type(value), (FunctionType, *_WRAPPERS)):
@@ -357,10 +369,12 @@ class Parts:
             found = (each for each in functions(value) if goes_by_value(each) and not is_dispatcher(each))
             self._functions += ((name, each) for each in found if self._is_new(identity(each)))
         elif kind is ModuleType and goes_by_value(value):
+            self._containers += vars(value).keys(), vars(value).values()
             for key, each in sorted(vars(value).items()):
                 if not key.startswith("__"):
                     self._add_variable(f"{value.__name__}:", vars(value), key, each)
-        elif levels and (kind is dict or kind is list or kind is tuple):
+        elif levels and self._has_items and (kind is dict or kind is list or kind is tuple):
+            self._containers += (value.keys(), value.values()) if kind is dict else (value,)
             for index, (key, item) in enumerate(value.items() if kind is dict else enumerate(value)):
                 if identity(type(item)) not in PLAIN:
                     self._add(f"{name}[{key if identity(type(key)) in PLAIN else index!r}]", item, levels - 1)
@@ -372,15 +386,20 @@ class Parts:
             name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
             self._add_setter(name, partial(setattr, cache, "entries"))
             self._add_setter(self._add(f"{name}.clears", cache.clears), partial(setattr, cache, "clears"))
-            for key, result in cache.entries.items():
+            self._containers += vars(cache).values(), dict.keys(cache.entries), dict.values(cache.entries)
+            for key, result in cache.entries.items() if self._has_items else ():
                 if identity(type(result)) not in PLAIN:
+                    before = len(self.values)
                     self._add(f"{name}[{key!r}]", result)
+                    self.results |= dict.fromkeys(islice(reversed(self.values), len(self.values) - before), (name, key))
 
     def _add_function(self, name: str, function: FunctionType) -> None:
         namespace, variables = function.__globals__, variables_of(function)
         prefix = f"{namespace.get('__name__')}:"
         if self._is_new(identity(namespace)):
             self.namespaces[_unused(prefix, self.namespaces)] = namespace
+            self._containers += namespace.keys(), namespace.values()
+        self._containers.append(vars(function).values())
         for key, value in variables.globals.items():
             self._add_variable(prefix, namespace, key, value)
         for key, value in variables.bound.items():
@@ -396,6 +415,43 @@ class Parts:
         # of all lambdas in the function change, and none is mistaken for a different one.
         for each in nested:
             self.bytecode[_unused(f"{name}/{each.co_name}/{totals[each.co_name]}", self.bytecode)] = each
+
+
+class Exports(Parts):
+    """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
+
+    def __init__(self, code: Code) -> None:
+        super().__init__(code.classes.values())
+        self._code = code
+        self._lengths, self._contents = self._read()
+        #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
+        self.by_name: dict[int, tuple[Any, Any]] = {}
+
+    def is_current(self) -> bool:
+        """Return whether a new search would find the same. That takes a small part of a search's time."""
+        lengths, contents = self._read()
+        return lengths == self._lengths and all(map(operator.is_, contents, self._contents))
+
+    def _read(self) -> tuple[list[int], list[Any]]:
+        cells = (cell for _, function in self._functions for cell in function.__closure__ or ())
+        containers = [*self._containers, gc.get_referents(*(function for _, function in self._functions), *cells)]
+        return list(map(len, containers)), list(chain.from_iterable(containers))
+
+    @cached_property
+    def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
+        """The id of the code and the reference, by the identity of each class, function and variable."""
+        code, names = self._code, {identity(each): name for name, each in self._code.all_names().items()}
+        found = [
+            *((each, ("globals", name)) for name, each in self.namespaces.items()),
+            *((each, ("part", name)) for name, each in self.shareable()),
+            *((it, ("class", id_, names.get(identity(it), ""), fields_of(it))) for id_, it in code.classes.items()),
+        ]
+        return {identity(each): (code.id, reference) for each, reference in found}
+
+    @cached_property
+    def has_collections(self) -> bool:
+        """Whether any part is a builtin collection, for which pickle calls no ``reducer_override``."""
+        return any(type(each) in (list, dict, set, bytearray) for each in self.values.values())
 
 
 def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
