@@ -24,7 +24,7 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "0.4.0.dev0"
+RELEASE = "0.4.0"
 #: The oldest release whose callers this one's ensembles serve.
 OLDEST_CALLER = "0.3.0"
 #: The release of a peer or a record that names none. All later ones name theirs.
