@@ -45,14 +45,18 @@ _WRITES = (
     "Map.__init__ Map.put Map.put_all Map.put_if_absent Map.replace Map.replace_if_same Map.set Map.set_ttl "
     "Map.setdefault Map.update Set.__init__ Set.add Set.update"
 )
+#: The tag and version of ``pickling.actor_handles.ActorHandle``, as they are in a pickle.
+_PICKLED_ACTOR_HANDLE = b"\x8c\x0bActorHandle\x94K\x01\x86"
 _WATCHES = product(("AtomicLong", "AtomicReference", "Map"), ("changes", "version", "watch"), ("key", "prefix"))
 
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
-#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
-#: another value than its default, and a keyword only if it is neither None nor False.
+#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``), or the tag of a class among
+#: the arguments. A field counts only if it has another value than its default, and a keyword only if it is neither None
+#: nor False.
 ADDITIONS: dict[str, Addition] = {
     **{f"{method}(ephemeral)": Addition("0.4.0", "ephemeral=True") for method in _WRITES.split()},
     **{f"{cls}.{method}({name})": Addition("0.4.0", f"watch({name}=)") for cls, method, name in _WATCHES},
+    "ActorHandle": Addition("0.4.0", "The handle of an actor as a value"),
     "Create.addition": Addition("0.4.0", ""),
     "Call.addition": Addition("0.4.0", ""),
     **dict.fromkeys(("BlockId.is_named", "BlockId.job", "BlockId.outer", "Call.knows_jobs"), Addition("0.4.0", "")),
@@ -108,6 +112,8 @@ def _used_in(record: msgspec.Struct) -> Iterator[str]:
     """Yield the keys under which a command, and the fields that are set in it, would be in ``ADDITIONS``."""
     name = type(record).__name__
     yield from (name, getattr(record, "addition", ""))
+    if _PICKLED_ACTOR_HANDLE in getattr(record, "args", b""):
+        yield "ActorHandle"
     for field, default in _defaults_of(type(record)):
         if (value := getattr(record, field)) != default:
             yield f"{name}.{field}"

@@ -34,10 +34,11 @@ for refused in (concoord.shutdown, concoord.recover):
 with pytest.raises(concoord.OtherVersion, match="non_detached"):
     concoord.Set.options(ensemble="old", name="seen", lifetime="non_detached").remote()
 servers, server = concoord.Map.options(ensemble="old").remote(), ray.remote(type("Server", (), {})).remote()
-servers["an item"] = server
-with pytest.raises(Exception, match="ActorHandle is from a later release"):
-    servers[server] = "a key"
-assert servers.items() == [("an item", server)]
+for key, value in ((server, "a key"), ("an item", server)):
+    with pytest.raises(concoord.OtherVersion, match="handle of an actor"):
+        servers[key] = value
+servers["ActorHandle"] = ["ActorHandle", "is only a word"]
+assert servers.keys() == ["ActorHandle"]
 permits = concoord.Semaphore.options(ensemble="old").remote(2)
 grant = permits.holding(ttl=600)
 with ThreadPoolExecutor(1) as pool:
