@@ -199,8 +199,6 @@ class Memories:
         """Reduce a base array to its contents, and an array view to its base and its offset into the base."""
         numpy = self._numpy
         plain, owner = numpy.ndarray.view(value, numpy.ndarray), self._owner(value)
-        if type(owner) is bytes:
-            _, owner = self._copies.setdefault(identity(owner), (owner, bytearray(owner)))
         memory = None
         if isinstance(owner, numpy.ndarray):
             memory = _memory(owner)
@@ -215,6 +213,10 @@ class Memories:
             state = contents if plain.size else None, may_write, attributes
             return _owning_array, (type(value), plain.dtype, plain.shape, _order(plain)), state, None, None, _fill_array
         offset = _start_address(plain) - _start_address(memory)
+        if type(owner) is bytes:
+            if identity(owner) not in self._copies:
+                self._copies[identity(owner)] = owner, bytearray(owner)
+            _, owner = self._copies[identity(owner)]
         made = type(value), owner, plain.dtype, offset, plain.shape, plain.strides, may_write
         return _array_view, made, attributes, None, None, set_attributes
 

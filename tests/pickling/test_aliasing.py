@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import mmap
+import pickle
 import random
 import re
 import sys
@@ -168,6 +169,11 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "a record": (viewed(records, lambda a: a[1]), lambda p: (write(p[1], "n", 5), p[0].tolist())),
     "a recarray": (viewed(records, lambda a: a.view(np.recarray)), lambda p: (write(p[1].x, 1, 5), p[0].tolist())),
     "a buffer": (viewed(lambda: bytearray(8), lambda b: np.frombuffer(b, "i2")[1:]), lambda p: (write(p[1], 0, 5), p)),
+    "a view of bytes": (lambda: np.frombuffer(bytes(range(64)), "i2")[3::2], lambda a: (a.tolist(), a.flags.writeable)),
+    "a column that NumPy has unpickled": (
+        lambda: pickle.loads(pickle.dumps(np.eye(200)[:, 3])),
+        lambda a: (write(a, 0, 5), a.sum()),
+    ),
     "a view of what may not be written": (
         writable_part,
         lambda p: (write(p[0], 0, 9), p[1], p[1].flags.writeable),
