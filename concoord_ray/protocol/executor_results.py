@@ -112,7 +112,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     differences: tuple[FaultRecord, ...] = ()
     #: The slot after one at which sessions, tokens, time or variables have differed from the leader's; else 0.
     rest_differs_at: int = 0
-    #: The classes whose variables have differed.
+    #: The names of the variables that have differed.
     other_variables: tuple[str, ...] = ()
     #: The copy that the executor has made of the last slot, and the checksum of the last one that its state has.
     copy: StateCopy | None = None

@@ -26,9 +26,9 @@ logger = logging.getLogger(__name__)
 _MOST_MENDS = 1000
 _MOST_EXAMINED = 8
 _OTHER_VARIABLES = (
-    "The class attributes, globals or cached results of %s have differed between executions. The leader's count, but "
-    "each difference costs a snapshot of the whole ensemble, and a failover before that may change them. Keep such "
-    "values in attributes of self."
+    "%s has differed between executions, or a @readonly method changes it. The leader's value counts, but each "
+    "difference costs a snapshot of the whole ensemble, and a failover before that may change the value. Keep it in an "
+    "attribute of self, and not in a class attribute, a global or a cache."
 )
 
 
@@ -64,9 +64,9 @@ class Mending:
                 if note.slot == self._mended_slot + 1 and all(note.subject != each.subject for each in self.notes):
                     logger.warning("%s", note.text)
             self.notes = applied.notes
-        for class_name in set(applied.other_variables) - self._warned_of if applied.other_variables else ():
-            self._warned_of.add(class_name)
-            logger.warning(_OTHER_VARIABLES, class_name)
+        for name in set(applied.other_variables) - self._warned_of if applied.other_variables else ():
+            self._warned_of.add(name)
+            logger.warning(_OTHER_VARIABLES, name)
         if applied.examined_s:
             self._examine_at_s = now_s + applied.examined_s
         if applied.other_replies or (self.differences and now_s >= self._report_at_s):

@@ -7,20 +7,30 @@ proportion to its work. The first call of each method is compared at once, so th
 Every ``digest_interval_slots`` a sample of all objects is compared too. That covers the shipped classes, and other
 parts of a large state.
 
-The **variables** of the code that has run are compared too: class attributes, globals and shared caches. Their key is
-the negative of an object's id. They belong to no group, so no copy has them, and a follower that differs there takes
-the leader's snapshot. So it does if sessions, tokens or time differ, whose key is 0.
+The **variables** of the code that has run are compared too: class attributes, globals and shared caches. Each has a
+negative hash as its key. They belong to no group, so no copy has them, and a follower that differs there takes the
+leader's snapshot. So it does if sessions, tokens or time differ, whose key is 0.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection
+from itertools import islice
 from typing import Any
 
 from msgspec.structs import replace
 
 from concoord_ray.pickling.comparing import Sampler
-from concoord_ray.protocol.commands import RULES_0_3, RULES_VERSION, Batch, FaultKind, FaultRecord, SlotDigests
+from concoord_ray.protocol.commands import (
+    PLAIN_TYPES,
+    RULES_0_3,
+    RULES_VERSION,
+    Batch,
+    FaultKind,
+    FaultRecord,
+    SlotDigests,
+)
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.state import ReplicatedState
@@ -43,6 +53,10 @@ _CLOSE_BUDGET = 50_000
 #: A sample of all objects covers at most this many of them, and this many values in each.
 _SAMPLED_OBJECTS = 64
 _SAMPLED_BUDGET = 250
+#: The budget for each variable, and how many items of a dict count: in a comparison, and in an examination.
+_VARIABLE_BUDGET, _NEWEST_ITEMS = (16, 2000), (4, 32)
+_MOST_VARIABLES = 256
+_BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
 _OTHER_STATE = "has left another state than on the leader"
 
 
@@ -97,20 +111,25 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     budgets |= dict.fromkeys(batch.examines, _CLOSE_BUDGET)
     ran = {each: tuple(state.ran.pop(each, ())) for each in budgets}
     with_codes = {record.group.codes: abs(each) for each in due if (record := objects.usable(abs(each)))}
-    budgets = {each: budget for each, budget in budgets.items() if each > 0}
-    budgets |= {-each: _SAMPLED_BUDGET for each in with_codes.values()}
-    budgets |= {-each: _CLOSE_BUDGET for each in batch.examines}
+    with_variables = {*with_codes.values(), *batch.examines}
     sampler, states, values = Sampler(slot), {}, 0
     # The digests of another release may be computed otherwise.
-    for key, budget in sorted(budgets.items()) if state.rules_version == RULES_VERSION else ():
-        if (record := objects.usable(abs(key))) is not None:
-            mark(abs(key), "__getstate__", FaultKind.PICKLING)
-            value, searched = (record.instance, 0) if key > 0 else _variables_of(record, -key in batch.examines)
-            states[key] = budget, sampler.digest_of_state(value, budget)
-            if abs(key) in batch.examines:
-                applied.examined_s += (searched + len(sampler.tokens)) * _PAUSE_NS_PER_VALUE / 1e9
-            else:
-                values += searched + len(sampler.tokens)
+    compared = sorted(set(map(abs, budgets))) if state.rules_version == RULES_VERSION else ()
+    for record in filter(None, map(objects.usable, compared)):
+        mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
+        is_examined, work = object_id in batch.examines, 0
+        if object_id in budgets:
+            states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
+            work = len(sampler.tokens)
+        if object_id in with_variables:
+            (variables, searched), budget = _variables_of(record, is_examined), _VARIABLE_BUDGET[is_examined]
+            for name, item, value in variables:
+                key = -int.from_bytes(sampler.digest((object_id, name, item), _SHARED_BUDGET)[:7], "big")
+                states[key], ran[key] = (budget, sampler.digest_of_state(value, budget)), (name.partition("/")[0],)
+                work += len(sampler.tokens)
+            work += searched
+        applied.examined_s += is_examined * work * _PAUSE_NS_PER_VALUE / 1e9
+        values += 0 if is_examined else work
     if is_regular:
         pause_ns = min(max(values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
         state.compare_at_ns, state.paused_until_ns = None, state.time_ns + pause_ns
@@ -124,17 +143,25 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     state.first_runs = []
 
 
-def _variables_of(record: Record, is_examined: bool) -> tuple[list[Any], int]:
-    """Return the variables of an object's code, and the work of finding them, in values.
+def _variables_of(record: Record, is_examined: bool) -> tuple[list[tuple[str, Any, Any]], int]:
+    """Return what to compare of an object's variables, as (name, key of an item, value), and the work of the search.
 
-    An examination adds the results that the object has in caches of its own.
+    Replicas may differ harmlessly in the keys of a cache or a memo, and in their order. So the newest items of a dict
+    count one by one. Objects count only in an examination, since a read may change them, as it does a decimal context.
     """
     parts = Parts((each for code in record.group.codes for each in code.classes.values()), has_items=False)
-    caches = (record.caches or {}) if is_examined else {}
-    own_results = {key: each for key, each in caches.items() if each}  # A read may leave empty ones.
     # A name that occurs again gets a prime. Classes that arrived together may share a global only until a restore.
     names = [name for name in sorted(parts.values) if "'" not in name]
-    return [*(parts.values[name] for name in names if name in parts.setters), own_results], 3 * len(names)
+    variables = [(name, parts.values[name]) for name in names if name in parts.setters]
+    for version, entries in (record.caches or {}).items() if is_examined else ():
+        variables.append((f"{record.info.class_name}'s cache/{version!r}", entries))
+    found: list[tuple[str, Any, Any]] = []
+    for name, value in variables:
+        if issubclass(type(value), dict):
+            found += ((name, *item) for item in islice(reversed(dict.items(value)), _NEWEST_ITEMS[is_examined]))
+        elif value is not None and (is_examined or type(value) in _BUILTIN_TYPES):
+            found.append((name, (), value))
+    return found[:_MOST_VARIABLES], 3 * len(names)
 
 
 def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None:
@@ -160,7 +187,7 @@ def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None
             note_difference(state, object_id, logged.slot, own.ran[object_id])
         else:
             applied.rest_differs_at = logged.slot + 1
-            applied.other_variables += tuple(each.class_name for each in [state.objects.info(-object_id)] if each)
+            applied.other_variables += own.ran.get(object_id, ())
 
 
 def note_difference(state: ReplicatedState, object_id: int, slot: int, ran: Collection[str] = ()) -> None:

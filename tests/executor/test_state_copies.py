@@ -382,5 +382,5 @@ def test_what_the_leader_has_in_a_cache_or_a_class_attribute_stays_true(
 
         until(is_repaired)
         until(lambda: not follower._service.state.differs_at)
-        assert caplog.text.count("cached results of Remembering have differed") == 1
+        assert caplog.text.count(" has differed between executions") == 1
         assert quarantined(two) == [set()] * 2

@@ -16,6 +16,7 @@ from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.digests import check
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DQueue
+from tests.pickling.releases import Load
 from tests.state_machine.log import SECOND_NS, Client, Log, calling, describe, result
 from tests.state_machine.test_quarantine import Worker
 
@@ -169,7 +170,7 @@ def test_the_first_call_of_a_method_is_compared_at_once_and_later_ones_after_a_p
     assert log.applied.compare_at_ns is None
     small, large = client.create(Worker), client.create(Worker, list(range(10_000)))
     client.call(small, "add")
-    assert [list(each.states) for each in log.applied.digests] == [[-small, small]]
+    assert [max(each.states) for each in log.applied.digests] == [small]
     assert compared(log) == [[large]] * 2
     pauses_s = []
     for _ in range(2):
@@ -224,3 +225,50 @@ def test_a_closer_look_finds_what_a_sample_of_a_large_set_misses(log: Log, clien
         log.machines[1].state.ran[worker] = {}
         assert compared(log, examines=examines) == [[worker]] * 2
         assert bool(log.machines[1].state.other_states) is is_found
+
+
+VARIABLES = """
+import concoord_ray, decimal, functools, os
+MEMO, OWNERS, TAKEN, MONEY, model = {}, {}, [], decimal.Context(prec=6), None
+def replica(): return os.environ["REPLICA"]
+weight, listed = functools.cache(lambda tag: len(tag)), functools.cache(lambda key: [replica()])
+class Shop:
+    sold = ""
+    def in_another_order(self): return sum(map(weight, sorted(["a", "bb"], reverse=replica() == "1")))
+    def with_other_keys(self): weight(replica())
+    def in_a_cache(self): listed(1)
+    def in_a_dict(self): OWNERS["job"] = replica()
+    def in_a_list(self): TAKEN.append(replica())
+    def in_the_class(self): Shop.sold = replica()
+    @concoord_ray.readonly
+    def read(self):
+        global model
+        model, MEMO[3] = decimal.Context(), MONEY.divide(1, 3)
+"""
+
+
+@pytest.mark.parametrize(
+    ("method", "name"),
+    [
+        ("in_another_order", ""),
+        ("with_other_keys", ""),
+        ("in_a_cache", "listed"),
+        ("in_a_dict", "OWNERS"),
+        ("in_a_list", "TAKEN"),
+        ("in_the_class", "Shop.sold"),
+    ],
+)
+def test_variables_are_compared_but_not_what_reads_and_the_order_of_calls_leave_in_them(
+    load: Load, method: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = Log().open()
+    shop, (leader, follower) = client.create(load(VARIABLES).Shop), client.log.machines
+    result(client.log.look(calling(shop, "read")))
+    batch = Batch(0, 0, (client.entry(calling(shop, method)),))
+    for index, machine in enumerate((leader, follower)):
+        monkeypatch.setenv("REPLICA", str(index))
+        machine.apply_batch(machine.next_slot, batch)
+    follower.apply_batch(follower.next_slot, Batch(0, 0, (), digests=tuple(leader.take_applied().digests)))
+    applied = follower.take_applied()
+    assert [each.partition(":")[2] for each in applied.other_variables] == [name] * bool(applied.rest_differs_at)
+    assert bool(applied.rest_differs_at) is bool(name)

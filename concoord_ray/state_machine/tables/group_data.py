@@ -532,12 +532,13 @@ class Writer:
 
     def _exports_of(self, codes: tuple[Code, ...]) -> _Exports:
         if codes not in self._exports:
-            exports = self._exports[codes] = {}
+            exports: _Exports = {}
             for code in reversed(codes):
                 parts = self._reader.parts(code)
                 self.referred.setdefault(code.id, {})
                 self.bytecode.update((identity(each), name) for name, each in parts.bytecode.items())
-                exports.update(parts.references)
+                exports = exports | parts.references if exports else parts.references
+            self._exports[codes] = exports
         return self._exports[codes]
 
     def _without_parts(self, codes: tuple[Code, ...]) -> _Exports:
@@ -546,12 +547,20 @@ class Writer:
     def write_copy(self, group: Group, targets: Sequence[Any]) -> tuple[bytes, bytes]:
         """Return a group's data, and the cached results that they refer to, which other replicas may not have.
 
-        Raises SnapshotFailed. ``Reader.load_copy`` reads the two.
+        A large table counts as unchanged since the last copy, unless the data refer to an item of a variable. So if a
+        method puts a new item into one and into its object, the two are no longer shared after this copy is loaded.
+
+        Raises SnapshotFailed. ``Reader.load_copy`` reads the result.
         """
+        for code in group.codes:
+            code.exports = self._reader.parts(code, in_tables=False)
         self._plain.by_name = self._for_collections.by_name = self._reader.parts(group.codes[-1]).by_name
         data, results = bytes(self.write(group, targets)), {}
         for code in group.codes:
-            parts = code.exports = self._reader.parts(code)
+            parts = self._reader.parts(code)
+            if any(name.endswith("]") for name in self.referred[code.id]) and not parts.is_current():
+                code.exports = None
+                return Writer(self._library, self.effects).write_copy(group, targets)
             for name, key in filter(None, map(parts.results.get, self.referred[code.id])):
                 if key in parts.values[name]:  # Else a sweep has dropped it.
                     results[code.id, name, key] = parts.values[name][key]
@@ -691,10 +700,11 @@ class Reader:
     def _makers(self) -> Makers:
         return {**self._table.makers(), (__name__, _supplied.__name__): self._supply}
 
-    def parts(self, code: Code) -> Exports:
-        """Return the functions and variables of a loaded ``Code``."""
+    def parts(self, code: Code, *, in_tables: bool = True) -> Exports:
+        """Return the functions and variables of a loaded ``Code``. ``in_tables`` is for ``Exports.is_current``."""
         if code not in self._parts:
-            self._parts[code] = code.exports if code.exports and code.exports.is_current() else Exports(code)
+            known = code.exports
+            self._parts[code] = known if known and known.is_current(in_tables=in_tables) else Exports(code)
         return self._parts[code]
 
     def load_code(self, group: Group, code: Code) -> None:

@@ -29,7 +29,7 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
     digests: SlotDigests
     #: The index of the first entry in which a method has replied, by object id and method.
     entries: dict[tuple[int, str], int]
-    #: For each state among the digests: the methods that have run since it was last compared.
+    #: For each state among the digests: the methods that have run since it was last compared, or a variable's name.
     ran: dict[int, tuple[str, ...]] = {}
 
     def summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:

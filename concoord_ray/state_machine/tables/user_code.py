@@ -57,6 +57,7 @@ _BUDGET = 20_000
 _WHOLE_BUDGET = 200_000
 #: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
 _LEVELS = 3
+_TABLE_ITEMS = 100
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
 _NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
 #: The flags of a class's methods by name, and its description.
@@ -296,6 +297,8 @@ class Parts:
         self._has_items = has_items
         #: Views of all that was searched.
         self._containers: list[Collection[Any]] = []
+        #: Those of them that are large tables, or in one, are moved here.
+        self._in_tables: list[Collection[Any]] = []
         self._seen: set[Any] = set()
         self._functions: list[tuple[str, FunctionType]] = []
         for cls in (each for each in classes if issubclass(type(each), type)):
@@ -374,10 +377,14 @@ class Parts:
                 if not key.startswith("__"):
                     self._add_variable(f"{value.__name__}:", vars(value), key, each)
         elif levels and self._has_items and (kind is dict or kind is list or kind is tuple):
+            first = len(self._containers)
             self._containers += (value.keys(), value.values()) if kind is dict else (value,)
             for index, (key, item) in enumerate(value.items() if kind is dict else enumerate(value)):
                 if identity(type(item)) not in PLAIN:
                     self._add(f"{name}[{key if identity(type(key)) in PLAIN else index!r}]", item, levels - 1)
+            if len(value) > _TABLE_ITEMS:
+                self._in_tables += self._containers[first:]
+                del self._containers[first:]
         return name
 
     def _add_cache(self, name: str, cache: Any) -> None:
@@ -423,18 +430,22 @@ class Exports(Parts):
     def __init__(self, code: Code) -> None:
         super().__init__(code.classes.values())
         self._code = code
-        self._lengths, self._contents = self._read()
+        self._found = self._read(in_tables=False), self._read(in_tables=True)
         #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
         self.by_name: dict[int, tuple[Any, Any]] = {}
 
-    def is_current(self) -> bool:
-        """Return whether a new search would find the same. That takes a small part of a search's time."""
-        lengths, contents = self._read()
-        return lengths == self._lengths and all(map(operator.is_, contents, self._contents))
+    def is_current(self, *, in_tables: bool = True) -> bool:
+        """Return whether a new search would find the same, perhaps apart from the items of large tables."""
+        for is_table in (False, True) if in_tables else (False,):
+            (lengths, contents), (old_lengths, old_contents) = self._read(in_tables=is_table), self._found[is_table]
+            if lengths != old_lengths or not all(map(operator.is_, contents, old_contents)):
+                return False
+        return True
 
-    def _read(self) -> tuple[list[int], list[Any]]:
-        cells = (cell for _, function in self._functions for cell in function.__closure__ or ())
-        containers = [*self._containers, gc.get_referents(*(function for _, function in self._functions), *cells)]
+    def _read(self, *, in_tables: bool) -> tuple[list[int], list[Any]]:
+        functions = [function for _, function in self._functions]
+        cells = (cell for function in functions for cell in function.__closure__ or ())
+        containers = self._in_tables if in_tables else [*self._containers, gc.get_referents(*functions, *cells)]
         return list(map(len, containers)), list(chain.from_iterable(containers))
 
     @cached_property
