@@ -186,7 +186,9 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     replicas = _describe(old, _members(old, Role.REPLICA))
     if not replicas:
         raise QuorumLost("No replica answers.")
-    index = min(replicas, key=lambda each: (each.is_leader, -each.applied_slot)).member.index  # Calls go on.
+    # A follower has time for this. But one of 0.3.0 gives no snapshot while any of its answers differ.
+    asks_leader = replicas[0].release == UNNAMED
+    index = max(replicas, key=lambda each: (each.is_leader == asks_leader, each.applied_slot)).member.index
     slot = max(each.applied_slot for each in replicas)
     saved = SavedState.of(actors.snapshot_of(old, index, slot, _left_s(until_s)))
     known = {each.object_id for each in unloaded(saved).quarantined}
@@ -240,8 +242,8 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     if {each.member for each in after} != set(serving.values()) or not in_views <= serving.keys():
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
     # The leader's state is the one that callers have seen, also if there is no time left to mend a follower's.
-    furthest = max(after, key=lambda each: (each.applied_slot, each.is_leader))
-    taking = replicas[Role.REPLICA, furthest.member.index].snapshot.remote(furthest.applied_slot)
+    source = max(after, key=lambda each: (each.is_leader, each.applied_slot))
+    taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(each.applied_slot for each in after))
     actors.wait([taking], _LAST_SLOT_S)
     _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.
     stopped = [member for member in actors.running_members(old) if member[0] is not Role.REPLICA]

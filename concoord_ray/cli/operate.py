@@ -717,6 +717,7 @@ def _restart(options: argparse.Namespace) -> int:
     texts = {name: text for name in Config.__struct_fields__ if (text := getattr(options, name)) is not None}
     given = {name: parse(name, text, f"--{name.replace('_', '-')}") for name, text in texts.items()}
     connect(options.address)
+    print("Starting the new members, and trying the state on them. The old ones serve meanwhile.", flush=True)
     restarting.restart(options.name, new_secret=options.new_secret, timeout_s=options.timeout, **given)
     print(f"Ensemble {options.name!r} has new members, of release {RELEASE}.")
     return 0
