@@ -51,6 +51,7 @@ def test_garbage_is_a_protocol_violation(payload: bytes) -> None:
         assert isinstance(side.receive(payload).error, ProtocolViolation)
 
 
+@pytest.mark.slow
 @given(shaped)
 def test_messages_of_the_right_shape_end_with_a_documented_error(payload: bytes) -> None:
     for side in sides():

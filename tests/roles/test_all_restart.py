@@ -57,6 +57,7 @@ def no_snapshot_is_written(fault: str) -> Iterator[None]:
             has_ended.set()
 
 
+@pytest.mark.slow
 def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
     with members(**QUICK) as here:
         increment = calling(here.create(Counter).object_id, "increment")

@@ -139,6 +139,7 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
     until(lambda: "by 691,200.0 s" in "".join(_clock_notes(archived.ensemble.directory().members)), PATIENCE_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "archived", [{"max_log_bytes": 1 << 16, "snapshot_log_bytes": 1 << 12, "truncate_slots": 8}], indirect=True
 )
@@ -272,6 +273,7 @@ def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archi
     assert (archived.count(), archived.chain.state(archived.last()).values) == (10, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("archived", [{"archive_takeover_s": 0.3, "quorum_timeout_s": 3.0}], indirect=True)
 def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(archived: Archived) -> None:
     archived.flush()

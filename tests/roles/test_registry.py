@@ -143,6 +143,7 @@ async def test_a_registry_ends_when_ray_has_started_another(ray: Ray, monkeypatc
         await role.stop()
 
 
+@pytest.mark.slow
 async def test_a_gateway_stops_dialling_a_stopped_replica(ray: Ray) -> None:
     """But not at once if the registry is new, and may not know the replica yet."""
     registry = await a_registry(ray)

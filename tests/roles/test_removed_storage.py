@@ -31,6 +31,7 @@ def reach(directory: Path) -> int:
     return 0 if saved is None else saved.next_slot
 
 
+@pytest.mark.slow
 def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Path) -> None:
     storage = tmp_path / "storage"
     with members(acceptors=3, replicas=2, storage=str(storage), snapshot_log_bytes=1000, truncate_slots=5) as here:

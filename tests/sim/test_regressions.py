@@ -25,6 +25,7 @@ def test_a_seed_that_once_failed_passes(seed: int) -> None:
     assert run(seed, Kind.FULL).failure == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "number"), [(Kind.WORK, 1798365472000), (Kind.GRANTS, 1798365472002)])
 def test_a_run_that_a_checker_has_wrongly_refused_passes(kind: Kind, number: int) -> None:
     """Equal dead letters were pickled in two ways, and a job was still delayed when the final state was read."""
