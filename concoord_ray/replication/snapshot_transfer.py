@@ -34,8 +34,10 @@ _PATIENCE = 20
 _LONG_PATIENCE = 240
 #: A request is repeated after this multiple of the time that the last answer took, not to flood a slow connection.
 _SLOWER = 4
-#: A repair starts a new executor, so it earns this pause at least. Pauses of the second length in all are not made.
-_REPAIR_PAUSE_S, _FREE_REPAIRS_S = 5.0, 15.0
+#: A repair by the leader's snapshot starts a new executor, so there is at most one in this time, on average.
+_REPAIR_PAUSE_S = 5.0
+#: After a quiet time, repairs whose pauses would add up to this follow each other at once.
+_REPAIR_BURST_S = 15.0
 #: The snapshot number in a pull that accepts any snapshot which is new enough.
 _ANY = -1
 #: Size of the part of a snapshot in one message.
@@ -417,7 +419,7 @@ class StateKeeping:
         self._sink = SnapshotSink(config)
         #: The slot at which this follower has differed from the leader in something that no copy has; else 0.
         self.differs_at = 0
-        #: Such repairs have the pace of large copies, since every call may make another one necessary.
+        #: The earliest time of the next such repair. Every call may make another one necessary.
         self._repair_at_s = -math.inf
 
     @property
@@ -514,7 +516,7 @@ class StateKeeping:
             self._tried()
             if self.differs_at:
                 pause_s = _REPAIR_PAUSE_S + pause_after_s(len(self.install))
-                self._repair_at_s = max(self._repair_at_s, now_s - _FREE_REPAIRS_S) + pause_s
+                self._repair_at_s = max(self._repair_at_s, now_s - _REPAIR_BURST_S) + pause_s
             self.differs_at = self._in_step_from = 0
             self.fault_records.stopped_at(None, now_s)
             replica.election.is_barred = False
