@@ -41,6 +41,11 @@ class CopyChain:
         #: The data of incomplete copies, by slot and checksum, and then by offset.
         self._pieces: dict[tuple[int, bytes], dict[int, bytes]] = {}
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the chain has no complete copy."""
+        return not self._next
+
     def add(self, slot: int, batch: Batch) -> None:
         """Read the next decided batch."""
         self.complete_below = max(self.complete_below, batch.copied_below)

@@ -65,6 +65,8 @@ class Copies:
 
     def plan(self, end_slot: int) -> CopyPlan:
         """Return the plan for a job that ends before ``end_slot``. After a rollback it may have own copies too."""
+        if self.chain.is_empty and not self._own:  # As for every call, unless some class is replicated by state.
+            return CopyPlan([], self.chain.complete_below)
         copies = list(self.chain.after(self.last, end_slot))
         for own in self._own:
             if own.copy.previous == (copies[-1].checksum if copies else self.last):
@@ -81,7 +83,7 @@ class Copies:
         if self._own:
             self._own[-1].unsettled.update(applied.unsettled)
             self._own[-1].replies += applied.held
-        else:
+        elif applied.held:
             self.released += applied.held
 
     def hold(self, reply: Reply, reading: Reading) -> None:

@@ -454,6 +454,8 @@ class Supervisor:
         self._snapshots.end(SnapshotFailed(text))
 
     def _may_save(self) -> bool:
+        if self._snapshots.taken is None:
+            return False
         return self._wants_to_save() and (self._is_settled() or self._unsettled_s >= _SETTLING_S)
 
     def _wants_to_save(self) -> bool:
