@@ -122,7 +122,7 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
             by_clients.setdefault(name, {})[clients] = 1 / samples.quantile(0.5)
     loop.close()
     targets = {"direct call": 0.5, "direct call, @readonly": 0.42, ".remote()": 0.85}
-    targets |= {"direct call, a user's class": 0.55, "direct call, replicated by state": 1.7}
+    targets |= {"direct call, a user's class": 0.55, "direct call, replicated by state": 1.2}
     found = rows(alone, _BARE, targets)
     named = {f"{name}, 1,000 at once": samples for name, samples in together.items()}
     goals = {".aio(), 1,000 at once": 9.0, ".remote(), 1,000 at once": 3.0}

@@ -31,7 +31,7 @@ def _sees_no_successor(self: ChainWriter) -> None:
     """A writer ignores another run's manifest."""
 
 
-@mutant(Chain, "append", Kind.ARCHIVE, "WritersKnowTheChain", seeds=60)
+@mutant(Chain, "append", Kind.ARCHIVE, "WritersKnowTheChain", seeds=60, first_seed=90)
 def _trusts_its_put(original: Any, self: Chain, manifest: Manifest, *more: Any) -> Any:
     """A put under a deleted number counts."""
     with patch.object(Chain, "_is_whole", lambda *_: True):
