@@ -88,6 +88,10 @@ class Scheduler(Untidy):
         return self.owner
 
 
+#: Two fresh processes may give objects the same addresses. They do not if they make them in the order of this set.
+SEATS = {f"{word}{n}" for word in WORDS for n in range(30)}
+
+
 class Seat:
     def __init__(self, number):
         self.number = number
@@ -100,7 +104,7 @@ class Theatre(Untidy):
     shape = staticmethod(len)
 
     def __init__(self):
-        self.rows, self.sold = [{Seat(number) for number in range(99)}], []
+        self.rows, self.sold = [{Seat(number) for number in SEATS}], []
 
     def step(self, n):
         self.sold.append(self.rows[0].pop())
