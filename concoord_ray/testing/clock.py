@@ -160,8 +160,8 @@ class Clock:
     def is_deadlocked(self) -> bool:
         """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
         with self._moving:
-            self._settle()
             others = set(threading.enumerate()) - {threading.current_thread()}
+            self._settle()  # Only now: a thread may end before the calls that it has woken have their replies.
             return self._next_deadline_ns() is None and all(each.name.startswith(_OUR_THREADS) for each in others)
 
     def _run(self) -> None:
