@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from concoord_ray.errors import Quarantined
 from concoord_ray.objects import Counter, Map
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import Batch, CallKey, Delete, DescribeObject, Resume
+from concoord_ray.protocol.commands import RAISES_IN_REPLAY, Batch, CallKey, Delete, DescribeObject, Resume
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.saved_state import SavedState
@@ -204,14 +204,20 @@ def test_a_difference_in_an_object_among_the_arguments_is_blamed_on_the_called_c
     assert "After each call of store_in the log gets a copy" in note_on(here, "giving")
 
 
-def test_a_call_that_raises_only_in_a_state_that_differs_is_mended_like_that_state(here: Members) -> None:
-    pids = create(here, name="confirming")
-    with pytest.MonkeyPatch.context() as patch:  # Else the first difference might be mended before the second call.
-        patch.setattr("concoord_ray.replication.divergence.Mending.receive", lambda *_: None)
+def test_a_call_that_raises_only_in_a_state_that_differs_is_mended_like_that_state(
+    here: Members, caplog: pytest.LogCaptureFixture
+) -> None:
+    pids, follower = create(here, name="confirming"), here.roles[Role.REPLICA, 1 - leader_of(here)]._supervisor
+    # A follower stops at a call only if its log already says that the call has returned. So this one has to lag.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(follower, "_next_job", lambda: None)
         call(here, pids, "confirm", call(here, pids, "take"))
         call(here, pids, "store")
-        until(lambda: here.roles[Role.REPLICA, 1 - leader_of(here)]._supervisor.fault)
+        slot = max(here.applied_slots())
+        until(lambda: follower._standby_slot + len(follower._log) >= slot)
+    call(here, pids, "tell")
     until(lambda: copies_of(here, pids))
+    assert RAISES_IN_REPLAY in caplog.text
     await_checks(here)
     machine = StateMachine(here.ensemble)
     saved = SavedState(here.ensemble, values=tuple(log_of(here)))
