@@ -75,7 +75,8 @@ def with_other_ports(hosts: list[Host]) -> None:
     settings: dict[str, Any] = {"acceptors": 2, "replicas": 1, "ports": (7000, 7009), "timeout_s": 3 * PATIENCE_S}
     with pytest.raises(concoord.ConfigurationError, match=r"cannot be reached at port 700\d") as refusal:
         concoord.init(**settings)
-    for text in (str(refusal.value), until(lambda: " ".join(concoord.status().warnings))):
+    warned = until(lambda: " ".join(each for each in concoord.status().warnings if "cannot be reached" in each))
+    for text in (str(refusal.value), warned):
         assert all(f"({host.address})" in text for host in hosts), text
 
     for host in hosts:

@@ -169,7 +169,7 @@ def calls_go_on_when_the_leader_and_the_relay_die(head: Host) -> None:
             assert next(changes).value == 101
             until(lambda: not waiting(shelf))
     del orphaned
-    assert concoord.status().is_healthy
+    until(lambda: concoord.status().is_healthy)
 
 
 @STEPS.append

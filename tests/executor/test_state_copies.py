@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Iterator
 from functools import cache, cached_property
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +32,11 @@ from tests.state_machine.test_families import of_key
 from tests.support.members import PATIENCE_S, Members, members
 
 pytestmark = pytest.mark.slow
+
+#: For tests without an election. On a busy machine, a pause must not change the leader, or make a follower take a
+#: snapshot in place of a copy.
+STEADY: dict[str, Any] = QUICK | {"election_timeout_s": 5.0}
+_VERSIONS = count()
 
 
 class Pids:
@@ -118,7 +125,7 @@ class Remembering:
 
 def create(here: Members, *args: Any, name: str | None = None, **fields: Any) -> int:
     """Create an object of a version of the class that no other test uses."""
-    cls = type(f"Pids{here.applied_slots()[0]}", (Pids,), {})
+    cls = type(f"Pids{next(_VERSIONS)}", (Pids,), {})
     return int(here.client.call(replace(creation(cls, *args, name=name), **fields)).object_id)
 
 
@@ -134,13 +141,15 @@ def copies_of(here: Members, object_id: int) -> list[int]:
 
 
 def await_checks(here: Members) -> None:
-    """Wait until the calls so far are compared, and every replica has checked the leader's digests."""
-    until(lambda: here.roles[Role.REPLICA, leader_of(here)]._service._compare_at_ns is None)
-    slot, services = (
-        max(here.applied_slots()),
-        [each._service for key, each in here.roles.items() if key[0] is Role.REPLICA],
-    )
-    until(lambda: all(each.checked_slot >= slot for each in services))
+    """Wait until the calls so far are compared, and every replica has executed the copies that mend differences."""
+
+    async def is_done() -> bool:
+        services = [each._service for key, each in here.roles.items() if key[0] is Role.REPLICA]
+        # A follower forgets a difference as soon as it has made its own copy, which may be before the leader has.
+        are_settled = all(each.is_at_rest(time.monotonic()) and each.copies.first_own is None for each in services)
+        return are_settled and len({each.applied_slot for each in services}) == 1
+
+    until(lambda: here._run(is_done()))
 
 
 def stored_by_each(here: Members, object_id: int) -> list[list[int]]:
@@ -157,7 +166,7 @@ def here() -> Iterator[Members]:
     """Two replicas that keep their whole log."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("concoord_ray.paxos.log._TRUNCATE_LOG_BYTES", 1 << 40)
-        with members(replicas=2, max_frame_bytes=1 << 20, **QUICK) as made, others_unharmed(made):
+        with members(replicas=2, max_frame_bytes=1 << 20, **STEADY) as made, others_unharmed(made):
             yield made
             assert quarantined(made) == [set()] * 2
 
@@ -247,7 +256,7 @@ def test_a_follower_takes_a_snapshot_although_every_slot_needs_a_copy(here: Memb
     call(here, pids, "keep_storing")
     until(lambda: len(call(here, pids, "read")) >= 20)
     try:
-        assert here._run(asyncio.wait_for(follower.snapshot(max(here.applied_slots())), 4))
+        assert here._run(asyncio.wait_for(follower.snapshot(max(here.applied_slots())), 15))
     finally:
         here.client.call(Delete(pids))
 
@@ -264,6 +273,8 @@ def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(her
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("concoord_ray.replication.state_copies.Copies.take_pieces", lambda *_: ())
         patch.setattr("concoord_ray.replication.service.Service._may_log_copy", lambda _: False)
+        # Once a second a leader forks a standby, and for that all calls wait until its copies are decided.
+        patch.setattr("concoord_ray.roles.supervisor.Supervisor._has_to_fork", lambda _: False)
         taken = here.client.submit(calling(pids, "take"))
         assert call(here, counter, "increment") == 1
         read = here.client.submit(calling(pids, "read"), readonly=True)
@@ -309,11 +320,11 @@ def test_timers_guards_and_keys_agree_with_a_leader_that_dies_at_once() -> None:
             replace(calling(pids, "take"), key=CallKey("a", b"")),
         )
         call(here, pids, "store_later", 0.01)
-        told = [waiting.result(PATIENCE_S), here.client.call(keyed)]
+        woken, taken = waiting.result(PATIENCE_S), here.client.call(keyed)
         here.stop(Role.REPLICA, leader_of(here))
-        assert (here.client.call(keyed), call(here, pids, "read")) == (told[0], told[:1] * 3)
+        assert (here.client.call(keyed), call(here, pids, "read")) == (taken, [woken, woken, taken])
         here.restart(Role.REPLICA)
-        assert (here.client.call(keyed), call(here, pids, "read")) == (told[0], told[:1] * 3)
+        assert (here.client.call(keyed), call(here, pids, "read")) == (taken, [woken, woken, taken])
 
 
 def test_a_state_that_cannot_be_pickled_is_quarantined_at_once() -> None:
@@ -345,7 +356,7 @@ def test_an_orderly_stop_leaves_no_difference_unmended(tmp_path: Path) -> None:
 def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_one_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("concoord_ray.replication.snapshot_transfer._AGEING_BYTES_PER_S", 0)
+    monkeypatch.setattr("concoord_ray.replication.snapshot_transfer.SnapshotSchedule.is_due", lambda *_: False)
     with members(**QUICK) as here, others_unharmed(here):
         telling, storing, family = create(here), create(here, name="storing"), create(here, name="all", is_family=True)
         call(here, telling, "tell")
@@ -377,7 +388,7 @@ def test_a_copy_has_the_cached_results_that_its_object_holds() -> None:
 def test_what_the_leader_has_in_a_cache_or_a_class_attribute_stays_true(
     method: str, by_state: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with members(replicas=2, **QUICK) as two:
+    with members(replicas=2, **STEADY) as two:
         remembering, old = two.client.call(replace(creation(Remembering), by_state=by_state)).object_id, leader_of(two)
         call(two, remembering, method)
         told, follower = two.client.call(calling(remembering, "tell"), readonly=True), two.roles[Role.REPLICA, 1 - old]

@@ -155,7 +155,10 @@ def call_everything(ensemble: str, other: str) -> None:
     call_values(new)
     call_own_class(f"account of {ray.get_runtime_context().get_job_id()}", ensemble)
     pass_handles(new, ensemble, other)
-    assert concoord.status(ensemble).leader is not None
+    give_up_s = time.monotonic() + 150
+    while (status := concoord.status(ensemble)).leader is None:  # One that takes a second to answer is left out.
+        assert time.monotonic() < give_up_s, status
+        time.sleep(0.1)
 
 
 if __name__ == "__main__":

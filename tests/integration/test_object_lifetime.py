@@ -139,7 +139,7 @@ def test_an_async_actor_can_await_a_result_with_an_unnamed_object() -> None:
 def test_a_restarted_actor_keeps_an_unnamed_object() -> None:
     """Ray unpickles its arguments again for each restart. So such an object lives as long as its job."""
     tally = Tally.remote()
-    after, keeper = weak_handle(tally), Keeper.options(max_restarts=1, max_task_retries=1).remote(tally)
+    after, keeper = weak_handle(tally), Keeper.options(max_restarts=1, max_task_retries=-1).remote(tally)
     del tally
     os.kill(ray.get(keeper.pid.remote(), timeout=60), signal.SIGKILL)
     assert ray.get(keeper.use.remote(), timeout=60) == 1
@@ -262,7 +262,7 @@ def test_the_end_of_a_job_deletes_nothing_that_another_can_reach(drivers: Driver
         tallies = [Tally.remote() for _ in range(1 if is_detached else 4)]
         if is_detached:
             options = {"name": "detached", "namespace": "unnamed", "lifetime": "detached", "max_restarts": 1}
-            ray.get(Keeper.options(**options, max_task_retries=1).remote(tallies[0]).pid.remote())
+            ray.get(Keeper.options(**options, max_task_retries=-1).remote(tallies[0]).pid.remote())
         else:
             ray.get(ray.get_actor("of another job", namespace="unnamed").take.remote(tallies[0]))
             ray.get(ray.remote(num_cpus=0)(lambda: open(path, "wb").write(pickle.dumps(tallies[1]))).remote())

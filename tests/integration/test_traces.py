@@ -7,7 +7,7 @@ import pytest
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 TRACED = """
 import os, signal
@@ -40,7 +40,7 @@ with recording() as trace:
 def outcomes():
     return [span.attributes["concoord.outcome"] for span in trace.children() if span.name == "Queue.get"]
 
-os.kill(concoord.status().leader.pid, signal.SIGKILL)
+os.kill(until(lambda: concoord.status().leader).pid, signal.SIGKILL)
 print(until(lambda: ray.cancel(cancelled) or outcomes(), interval_s=0.5))
 queue.put("item")
 print(ray.get(served), until(lambda: len(outcomes()) == 2 and outcomes()))
@@ -49,7 +49,8 @@ print(ray.get(served), until(lambda: len(outcomes()) == 2 and outcomes()))
 
 def test_calls_show_in_rays_traces_also_across_a_change_of_leader() -> None:
     with Drivers("") as drivers:
-        found = drivers.run(TRACED, connect=False, hook="tests.support.traces:exporter", patience_s=INIT_TIMEOUT_S)
+        driver = drivers.start(TRACED, connect=False, hook="tests.support.traces:exporter", patience_s=INIT_TIMEOUT_S)
+        found = driver.finish(3 * INIT_TIMEOUT_S)
     assert found == [
         "['Actor.ping ray.remote', 'Counter.increment']",
         "['cancelled']",

@@ -15,6 +15,7 @@ import concoord_ray as concoord
 from tests.integration import untidy
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, await_restart, kill, leader
+from tests.integration.waiting import PATIENCE_S
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -46,6 +47,7 @@ class Pair:
 
 def test_what_was_answered_stays_true_and_nothing_is_quarantined(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     settings: dict[str, Any] = {"replicas": 2, "acceptors": 1, "archive": f"file://{tmp_path}/bucket"}
+    settings["quorum_timeout_s"] = PATIENCE_S  # Calls wait while Ray restarts all replicas.
     name = own_ensemble(method_timeout_s=120.0, **settings).name
     await_full_strength(name)
     pairs = [Pair(cls, name) for cls in CLASSES]

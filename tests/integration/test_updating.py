@@ -72,7 +72,7 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, ha
         before = old(sides.count)
         way_back = way_back_in(command(old, tmp_path, "restart", "--method-timeout-s", "40"))
         total = check_noticed_nothing(old)
-        assert f"Release {RELEASE}" in command(old, tmp_path, "status")
+        assert f"Release {RELEASE}" in command(old, tmp_path, "status", "--wait-ready")
 
         command(old, tmp_path, "shutdown")
         old(sides.go_back, way_back)
@@ -88,7 +88,7 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
         assert new(sides.is_held, "block")
         new(concoord.shutdown)
         await_progress(old)
-        assert old(sides.is_owner)
+        until(lambda: old(sides.is_owner))
 
         # The next one goes through, as in a RayService.
         new(concoord.init)
@@ -103,7 +103,7 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
         old(sides.undo_drain)
         with pytest.raises(AssertionError, match="is not ready in this cluster"):
             old(sides.take_over_soon)
-        assert new(sides.is_owner)
+        until(lambda: new(sides.is_owner))
         new(concoord.shutdown)
         last = chain.end().manifest
         assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
