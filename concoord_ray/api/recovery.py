@@ -127,9 +127,10 @@ def backup(
     until_s = time.monotonic() + timeout_s
     connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     gcs.check_is_owner(name, "backup()")
-    found = status(name)
-    if found.leader is None or found.leader.applied_slot is None:
-        raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
+    while (found := status(name)).leader is None:  # A busy leader may be too late for one status.
+        if time.monotonic() > until_s:
+            raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
+        time.sleep(_LOOK_AGAIN_S)
     # The leader comes last: taking a snapshot would delay its calls.
     asked = sorted(_living(found), key=lambda replica: replica.is_leader)
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include

@@ -78,8 +78,18 @@ def test_backup_raises_quorum_lost_without_a_leader(
     status = EnsembleStatus("here", "e", 0, None, (replica(0, 10),), (), (), ())
     monkeypatch.setattr(recovery, "status", lambda _: status)
     with pytest.raises(QuorumLost):
-        recovery.backup(tmp_path / "backup", "here")
+        recovery.backup(tmp_path / "backup", "here", timeout_s=0.1)
     assert asked == []
+
+
+def test_backup_waits_for_a_leader_that_is_too_late_for_one_status(
+    asked: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    leader = replica(0, 10, is_leader=True)
+    statuses = (EnsembleStatus("here", "e", 0, each, (leader,), (), (), ()) for each in (None, leader))
+    monkeypatch.setattr(recovery, "status", lambda _: next(statuses))
+    recovery.backup(tmp_path / "backup", "here")
+    assert asked == [(0, 10)]
 
 
 def test_backup_asks_the_next_replica_if_one_is_silent_and_the_leader_last(
