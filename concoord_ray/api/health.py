@@ -32,6 +32,8 @@ _NOTED_SHARE = 0.1
 _DIRECTORY_TIMEOUT_S = 3.0
 #: The port of a running member counts as closed when it has not answered for this long.
 _CLOSED_AFTER_S = 4.0
+#: If the port is open after all, a further attempt has succeeded within this time.
+_NEXT_ATTEMPT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,14 +158,18 @@ def gather_status(plan: Plan) -> EnsembleStatus:
 def find_closed_ports(plan: Plan) -> list[str]:
     """Return warnings about running members that other members, or this process, cannot connect to.
 
-    Attempts to connect that are under way are waited for, which takes some seconds only if a port is closed.
+    Attempts to connect that are under way are waited for, which takes some seconds only if a port is closed. So is the
+    attempt after a failed one, since the process that dialed may have been paused, or the member just restarted.
     """
     until_s = time.monotonic() + 2 * HANDSHAKE_TIMEOUT_S
     while True:
         members = [] if gcs.is_guest(plan) else actors.members_of(plan)
         unreached = list(_unreached(plan, actors.describe(plan, members).reports.values()))
-        if (closed := _closed_ports(unreached)) or not unreached or time.monotonic() > until_s:
+        closed = _closed_ports(unreached)
+        if not unreached or time.monotonic() > until_s:
             return closed
+        if closed:
+            until_s = min(until_s, time.monotonic() + _NEXT_ATTEMPT_S)
         time.sleep(_LOOK_AGAIN_S)
 
 

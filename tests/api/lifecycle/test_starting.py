@@ -255,3 +255,12 @@ def test_a_start_warns_of_the_closed_port_of_a_member_that_runs(
     ensemble.init("here")
     assert ("node other (far) cannot be reached at port 7001 (acceptor 1) from node n (h)" in caplog.text) == is_closed
     assert ("cannot be reached" in caplog.text) == is_closed
+
+
+def test_a_port_that_answers_the_next_attempt_is_not_closed(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    ensemble.init("here")
+    assert (plan := gcs.find_plan("here")) is not None
+    (member,) = cluster.describe(plan, [(Role.ACCEPTOR, 0)]).reports.values()
+    looks = iter([[("a paused node", member, 5.0)], []])
+    monkeypatch.setattr(health, "_unreached", lambda *_: next(looks))
+    assert health.find_closed_ports(plan) == []
