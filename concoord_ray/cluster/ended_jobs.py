@@ -27,6 +27,7 @@ logger = logging.getLogger(__name__)
 #: The pause between two looks. Ray lists every job that it has ever run, so the pause grows with the time of a look.
 _LEAST_PAUSE_S, _MOST_PAUSE_S, _PAUSE_FACTOR = 2.0, 30.0, 20
 #: Processes of other jobs get this long, with one and the same leader, to record the handles that they have received.
+#: If a lease is longer they get that, since a pause that costs no lock must not cost an object.
 _HANDOVER_S = 5.0
 
 
@@ -52,7 +53,7 @@ def _report(plan: Plan, ended: list[str]) -> bool:
         client.start()
         client.wait_until_open(plan.config.quorum_timeout_s)
         leader = client.tracker.leader
-        time.sleep(_HANDOVER_S)
+        time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))
         if leader is None or client.tracker.leader != leader:
             return False
         with contextlib.suppress(OtherVersion):  # That release keeps nothing for a job.
