@@ -118,7 +118,7 @@ def stop_sign(following: View) -> bytes:
 
 def is_stop_sign(value: bytes) -> bool:
     """Return whether a slot's value is a stop-sign."""
-    return value >= _STOP_SIGN and value.startswith(_STOP_SIGN)  # Batches sort lower, and comparing is quicker.
+    return value.startswith(_STOP_SIGN)
 
 
 def following_view(value: bytes) -> View | None:
