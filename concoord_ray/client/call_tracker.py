@@ -125,8 +125,9 @@ _LOST = (
     "concoord.lease(seconds)'."
 )
 _RESTARTED = (
-    "The ensemble was stopped and started again while this process held something. That is released when its lease "
-    "ends, and others may have held it since. This call was not executed. Acquire again what you need."
+    "The ensemble was stopped and started again, or got a new secret, while this process held something. That is "
+    "released when its lease ends, and others may have held it since. This call was not executed. Acquire again what "
+    "you need."
 )
 _UNCONFIRMED = (
     "The call timed out, and the ensemble did not confirm its cancellation within cancel_timeout_s: it may have been "
@@ -408,7 +409,7 @@ class CallTracker(LeaderClient):
             return _replaced_error(name, may_have_run=may_have_run, gives_back=gives_back)
         what = f"This process's connection to ensemble {name!r} was closed"
         if self.is_gone:
-            what = f"The ensemble {name!r} was shut down or recovered"
+            what = f"The ensemble {name!r} was shut down, recovered or given a new secret"
         if may_have_run:
             return OutcomeUnknown(
                 f"{what} while this call waited: it may have been executed. {again}, and check it before a retry."

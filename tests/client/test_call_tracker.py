@@ -497,7 +497,7 @@ def test_after_a_restart_only_a_process_that_held_something_gets_an_error(proces
         assert decode_command(question.entry.command) in (HasGrants(SESSION), KeptUntil(old.last_used))
         process.answer(question.entry.seq, answer, SESSION + 1)
     if has_grants:
-        with pytest.raises(SessionExpired, match="started again while this process held"):
+        with pytest.raises(SessionExpired, match="started again, or got a new secret, while this process held"):
             first.result()
         process.begin()
     assert process.commands() == [(1, acquire("1")), *([] if has_grants else [(2, CloseSession())])]

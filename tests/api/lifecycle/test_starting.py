@@ -259,7 +259,8 @@ def test_a_start_warns_of_the_closed_port_of_a_member_that_runs(
 
 def test_a_port_that_answers_the_next_attempt_is_not_closed(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     ensemble.init("here")
-    assert (plan := gcs.find_plan("here")) is not None
+    plan = gcs.find_plan("here")
+    assert plan is not None
     (member,) = cluster.describe(plan, [(Role.ACCEPTOR, 0)]).reports.values()
     looks = iter([[("a paused node", member, 5.0)], []])
     monkeypatch.setattr(health, "_unreached", lambda *_: next(looks))
