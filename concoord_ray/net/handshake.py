@@ -47,7 +47,7 @@ from concoord_ray.paxos.messages import Member, Role
 #: The protocol that callers and gateways speak. It stays, since their messages only grow (``protocol.releases``).
 PROTOCOL_VERSION = 3
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
-MEMBER_PROTOCOL = 4
+MEMBER_PROTOCOL = 5
 #: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
 #: protocol version.
 _PROOF_DOMAIN = "concoord_ray release"

@@ -15,7 +15,6 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterator, Mapping
-from itertools import product
 from typing import Any, NamedTuple
 
 import msgspec
@@ -24,9 +23,9 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "0.4.0"
+RELEASE = "0.5.0"
 #: The oldest release whose callers this one's ensembles serve.
-OLDEST_CALLER = "0.3.0"
+OLDEST_CALLER = "0.4.0"
 #: The release of a peer or a record that names none. All later ones name theirs.
 UNNAMED = "0.3.0"
 #: The version of the protocol that release 0.1.0 speaks.
@@ -41,40 +40,10 @@ class Addition(NamedTuple):
     feature: str
 
 
-_WRITES = (
-    "Map.__init__ Map.put Map.put_all Map.put_if_absent Map.replace Map.replace_if_same Map.set Map.set_ttl "
-    "Map.setdefault Map.update Set.__init__ Set.add Set.update"
-)
-#: The tag and version of ``pickling.actor_handles.ActorHandle``, as they are in a pickle.
-_PICKLED_ACTOR_HANDLE = b"\x8c\x0bActorHandle\x94K\x01\x86"
-_WATCHES = product(("AtomicLong", "AtomicReference", "Map"), ("changes", "version", "watch"), ("key", "prefix"))
-
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
-#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``), or the tag of a class among
-#: the arguments. A field counts only if it has another value than its default, and a keyword only if it is neither None
-#: nor False.
-ADDITIONS: dict[str, Addition] = {
-    **{f"{method}(ephemeral)": Addition("0.4.0", "ephemeral=True") for method in _WRITES.split()},
-    **{f"{cls}.{method}({name})": Addition("0.4.0", f"watch({name}=)") for cls, method, name in _WATCHES},
-    "ActorHandle": Addition("0.4.0", "The handle of an actor as a value"),
-    "Create.addition": Addition("0.4.0", ""),
-    "Call.addition": Addition("0.4.0", ""),
-    **dict.fromkeys(("BlockId.is_named", "BlockId.job", "BlockId.outer", "Call.knows_jobs"), Addition("0.4.0", "")),
-    "BlockId.session": Addition("0.4.0", "A grant in another process, or release() of an RWLock's grant,"),
-    **dict.fromkeys(("Lock.lost_all", "RLock.lost_all"), Addition("0.4.0", "lost() of a MultiLock")),
-    "Create.by_state": Addition("0.4.0", 'replicate="state"'),
-    "Create.suspicion": Addition("0.4.0", ""),
-    "Upgrade.by_state": Addition("0.4.0", 'replicate="state"'),
-    "Upgrade.suspicion": Addition("0.4.0", ""),
-    "Create.creator": Addition("0.4.0", ""),
-    **{f"{each}.site": Addition("0.4.0", "") for each in ("Delete", "EndSession", "Reinstate", "Resume", "Upgrade")},
-    "Create.ends_with": Addition("0.4.0", 'A name with lifetime="non_detached"'),
-    "Create.is_only_cluster": Addition("0.4.0", ""),
-    "Ended": Addition("0.4.0", "Deleting the objects of a job that has ended"),
-    "Keep.job": Addition("0.4.0", ""),
-    "DescribeObject.object_id": Addition("0.4.0", "Inspecting an object by its id"),
-    "ListObjects.details": Addition("0.4.0", "'concoord ls --all'"),
-}
+#: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
+#: another value than its default, and a keyword only if it is neither None nor False.
+ADDITIONS: dict[str, Addition] = {}
 
 
 @functools.cache
@@ -112,8 +81,6 @@ def _used_in(record: msgspec.Struct) -> Iterator[str]:
     """Yield the keys under which a command, and the fields that are set in it, would be in ``ADDITIONS``."""
     name = type(record).__name__
     yield from (name, getattr(record, "addition", ""))
-    if _PICKLED_ACTOR_HANDLE in getattr(record, "args", b""):
-        yield "ActorHandle"
     for field, default in _defaults_of(type(record)):
         if (value := getattr(record, field)) != default:
             yield f"{name}.{field}"

@@ -6,13 +6,11 @@ import pytest
 
 from concoord_ray.client.calls import GIVES_BACK, PendingCall
 from concoord_ray.errors import OtherVersion, OutcomeUnknown
-from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.protocol import releases
 from concoord_ray.protocol.commands import About, Call, CallKey, Command, Delete, Flush, Help, ObjectInfo
 from concoord_ray.protocol.messages import Leading, NotLeader
 from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE, Addition, addition_in, is_older
 from tests.client.test_call_tracker import Process
-from tests.state_machine.log import calling
 from tests.support.roles import Sent
 
 OURS = Leading(RELEASE, OLDEST_CALLER)
@@ -84,11 +82,6 @@ def test_a_keyword_counts_if_it_is_given_to_a_shipped_method() -> None:
     shipped, own = (ObjectInfo(1, None, "Map", {}, about=About(help=each)) for each in ({}, {"set": Help("", None)}))
     assert addition_in(shipped, "set", {"value": 1, "ttl": 5}) == "Map.set(ttl)"
     assert addition_in(shipped, "set", {"value": 1, "ttl": None}) == addition_in(own, "set", {"ttl": 5}) == ""
-
-
-def test_the_handle_of_an_actor_is_found_among_the_arguments() -> None:
-    for argument, is_refused in (({"server": ActorHandle(b"id", "Server", "", b"")}, True), (["ActorHandle"], False)):
-        assert bool(releases.refusal_of(calling(1, "enter", argument), "0.3.0")) is is_refused
 
 
 def test_releases_are_ordered_by_their_first_two_numbers() -> None:

@@ -55,7 +55,7 @@ def test_nothing_that_the_last_release_knows_has_changed() -> None:
 
 
 def test_every_addition_is_listed_for_callers_to_hold_back() -> None:
-    assert sorted([*additions(LAST, NOW), "ActorHandle"]) == sorted(ADDITIONS)
+    assert sorted(additions(LAST, NOW)) == sorted(ADDITIONS)
 
 
 @pytest.mark.parametrize(

@@ -25,32 +25,11 @@ print(ray.get_runtime_context().gcs_address)
 time.sleep(900)
 """
 WITH_THE_OLD_ENSEMBLE = """
-import copy, sys, pytest, ray, concoord_ray as concoord
-from concurrent.futures import ThreadPoolExecutor
+import sys, pytest, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
-    with pytest.raises(concoord.OtherVersion, match="'old' has 0.3.0"):
+    with pytest.raises(concoord.OtherVersion, match="'old' has 0.4.0"):
         refused("old")
-with pytest.raises(concoord.OtherVersion, match="non_detached"):
-    concoord.Set.options(ensemble="old", name="seen", lifetime="non_detached").remote()
-servers, server = concoord.Map.options(ensemble="old").remote(), ray.remote(type("Server", (), {})).remote()
-for key, value in ((server, "a key"), ("an item", server)):
-    with pytest.raises(concoord.OtherVersion, match="handle of an actor"):
-        servers[key] = value
-servers["ActorHandle"] = ["ActorHandle", "is only a word"]
-assert servers.keys() == ["ActorHandle"]
-permits = concoord.Semaphore.options(ensemble="old").remote(2)
-grant = permits.holding(ttl=600)
-with ThreadPoolExecutor(1) as pool:
-    assert grant.acquire() and pool.submit(grant.extend, 600).result()
-    with pytest.raises(concoord.OtherVersion, match="another process"):
-        copy.copy(grant).release()
-    pool.submit(permits.acquire, ttl=600, name="a job's").result()
-    assert "not known which grant" in str(pool.submit(permits.extend, 0.001).exception())
-    pool.submit(grant.release).result()
-assert [each.name for each in permits.inspect().holders] == ["a job's"]
-with (grant := concoord.RWLock.options(ensemble="old").remote().write(ttl=600)), pytest.raises(concoord.OtherVersion):
-    grant.release()
 """
 BY_STATE = """
 import sys, pytest, ray, concoord_ray as concoord
@@ -60,8 +39,6 @@ class Names:
     def take(self): return self.free.pop()
 assert concoord.replicated(ensemble="old")(Names).remote().take() in "abcdef"
 declared = concoord.replicated(name="names", replicate="state")(type("Declared", (Names,), {}))
-with pytest.raises(concoord.OtherVersion, match='replicate="state" needs'):
-    declared.options(ensemble="old").remote()
 declared.options(ensemble="new").remote()
 """
 CALL_BY_STATE = """

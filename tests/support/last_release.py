@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-LAST_RELEASE, _COMMIT = "0.3.0", "f533ac6282363f40a3a7974a4bf6053915eb361d"
+LAST_RELEASE, _COMMIT = "0.4.0", "5bf4a0bab5f747fa118f506c6001a074a14acab4"
 _ROOT = Path(__file__).resolve().parents[2]
 
 
