@@ -104,6 +104,5 @@ Calls that cannot be repeated:
 - R30. Each copy names the one before it, and of several that name the same, the first in the log counts. So if a leader
   dies before its copy is decided, the next leader's execution counts, and nobody was told of the first. A replica that
   has built on a copy which does not count rolls back. Where a log ends for good, the last execution counts.
-- R31. Large copies are paced to a fixed number of bytes a second. The calls of such an object wait at the leader and
-  share the next slot, and its timers are postponed.
+- R31. After a large copy the timers of its object are postponed. Calls are never held back.
 """

@@ -120,8 +120,6 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: The replies that must wait until all copies so far are decided, and further objects that depend on those.
     held: tuple[Reply, ...] = ()
     unsettled: tuple[int, ...] = ()
-    #: The size of each large copy, by the id that calls of its objects name.
-    large_copies: tuple[tuple[int, int], ...] = ()
     #: The notes on all classes that are replicated by state; None if they have not changed.
     notes: tuple[Divergence, ...] | None = None
 

@@ -73,7 +73,7 @@ from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
 from concoord_ray.replication.divergence import Mending
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.replication.snapshot_transfer import StateKeeping, StateMessage
-from concoord_ray.replication.state_copies import Copies, Pace
+from concoord_ray.replication.state_copies import Copies
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32
@@ -113,7 +113,6 @@ class Backlog:
         self._taken_bytes = 0
         #: Proposed and not applied, as (slot, number of entries, size).
         self._proposed: deque[tuple[int, int, int]] = deque()
-        self.pace = Pace()
 
     def __len__(self) -> int:
         return self._taken
@@ -126,15 +125,8 @@ class Backlog:
         """Add an entry; ``size_bytes`` is its ``size_of``. The leader adds its own entries even to a full backlog."""
         self._taken += 1
         self._taken_bytes += size_bytes
-        if not (self.pace.large and self.pace.delays(entry)):
-            self.waiting.append(entry)
-            self._waiting_bytes += size_bytes
-
-    def end_delay(self, next_slot: int) -> None:
-        """Let the entries that ``pace`` has delayed be proposed, from this slot on."""
-        delayed, self.pace.busy_below = self.pace.take(), next_slot + 1
-        self.waiting += delayed
-        self._waiting_bytes += sum(map(size_of, delayed))
+        self.waiting.append(entry)
+        self._waiting_bytes += size_bytes
 
     def next_batch(self, slot: int) -> tuple[Entry, ...]:
         """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
@@ -170,7 +162,6 @@ class Backlog:
     def clear(self) -> None:
         """Forget everything, because another replica leads."""
         self.waiting.clear()
-        self.pace.take()
         self._proposed.clear()
         self._taken = self._taken_bytes = self._waiting_bytes = 0
 
@@ -457,8 +448,6 @@ class Service:
         """Return whether ``flush`` has work to do: commands to propose, or reads that can go to their next stage."""
         if (self._backlog.waiting and self._has_window()) or (self.copies.has_unproposed and self._may_log_copy()):
             return True
-        if self._backlog.pace.waiting and self._may_end_delay(self._ticked_at_s):
-            return True
         if not self.readings.unanswered:
             return False
         return self.readings.wants_flush() or self._reads_need_time()
@@ -509,10 +498,6 @@ class Service:
         has_room = first is not None and (first.size_bytes <= self._config.copy_piece_bytes or leader.has_window(2))
         return has_room and self._may_stamp() and self.replica.learner.next_slot >= leader.adopted_below
 
-    def _may_end_delay(self, now_s: float) -> bool:
-        backlog = self._backlog
-        return backlog.pace.is_open(self.applied_slot, now_s) and self._has_window() and not self.replica.is_ending
-
     @property
     def n_sessions(self) -> int:
         """The number of open sessions."""
@@ -562,7 +547,7 @@ class Service:
     def is_at_rest(self, now_s: float) -> bool:
         """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
         has_work = self._backlog.waiting or self.readings.unanswered or self.unchecked or self.state.has_work
-        has_work = has_work or self.mending.has_work or self._backlog.pace.waiting or self._compare_at_ns is not None
+        has_work = has_work or self.mending.has_work or self._compare_at_ns is not None
         return not has_work and self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
 
     def rest_s(self, now_s: float) -> float:
@@ -688,8 +673,6 @@ class Service:
         self.mending.executed(applied, now_s)
         if applied.rest_differs_at and not self.state.differs_at:  # A later slot would restart the transfer.
             self.state.differs_at = applied.rest_differs_at
-        if applied.large_copies:
-            self._backlog.pace.copied(applied.large_copies, now_s, leads=self.replica.is_leader)
         if not self.replica.leader.is_leading:  # Before the replies: a leader that is out of step must send none.
             self._notice_leadership(now_s)
         # Calls in adopted slots are proposed again, and so answered once the differences are dealt with.
@@ -725,7 +708,6 @@ class Service:
         self.replica.tick(now_s)
         self.state.tick(now_s)
         self.mending.tick(now_s)
-        self._backlog.pace.tick(now_s)
         self.stall.tick(now_s)
         self._slow_link.tick(now_s)
         self._notice_leadership(now_s)
@@ -745,8 +727,6 @@ class Service:
             return
         if self._is_comparison_due or self.mending.has_work:
             self._propose_comparison(now_s, wall_ns)
-        if self._backlog.pace.waiting and self._may_end_delay(now_s):
-            self._backlog.end_delay(leader.next_slot)
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns

@@ -1,4 +1,4 @@
-"""A replica's part in replication by state: its copies that are not decided yet, and the pace of large ones.
+"""A replica's part in replication by state: its copies that are not decided yet.
 
 An executor that needs a copy which the log does not have makes its own (``state_machine.state_copies``). Its state is
 then **unsettled**. A leader proposes that copy, goes on executing, and holds back the replies that depend on it. A
@@ -12,18 +12,13 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from itertools import takewhile
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import Call, Cancel, Entry, Reading, StateCopy
-from concoord_ray.protocol.decoding import command_of
+from concoord_ray.protocol.commands import Reading, StateCopy
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.state_copies import CopyChain, CopyPlan, pause_after_s
-
-#: The calls of an object are paced for this long after its last large copy.
-_PACED_S = 3600.0
+from concoord_ray.protocol.state_copies import CopyChain, CopyPlan
 
 
 @dataclass(slots=True)
@@ -133,49 +128,3 @@ class Copies:
             if own.proposed_bytes < own.copy.size_bytes:
                 break
         return tuple(pieces)
-
-
-class Pace:
-    """Lets the calls of objects with large copies wait at the leader, and enter the log together (Rule R31).
-
-    A session's later commands wait with such a call, except for cancellations and the calls of other objects.
-    """
-
-    def __init__(self) -> None:
-        #: The ids that calls of such objects name, each with the time of its last large copy.
-        self.large: dict[int, float] = {}
-        self.waiting: list[Entry] = []
-        #: The next calls wait until this time, and until the slots of the last ones, which are below this, are applied.
-        self._open_at_s, self.busy_below = 0.0, 0
-        self._sessions: set[int] = set()
-
-    def copied(self, large_copies: tuple[tuple[int, int], ...], now_s: float, *, leads: bool) -> None:
-        """Record ``Applied.large_copies``."""
-        for object_id, size_bytes in large_copies:
-            self.large.pop(object_id, None)
-            self.large[object_id] = now_s
-            self._open_at_s = max(self._open_at_s, now_s) + leads * pause_after_s(size_bytes)
-
-    def tick(self, now_s: float) -> None:
-        """Forget the objects that have long had no large copy."""
-        for object_id in list(takewhile(lambda each: now_s - self.large[each] > _PACED_S, self.large)):
-            del self.large[object_id]
-
-    def delays(self, entry: Entry) -> bool:
-        """Return whether an entry has to wait. If so, keep it."""
-        command = command_of(entry)
-        if type(command) is Call and command.object_id in self.large:
-            self._sessions.add(entry.session)
-        elif entry.session not in self._sessions or isinstance(command, (Call, Cancel)):
-            return False
-        self.waiting.append(entry)
-        return True
-
-    def is_open(self, applied_slot: int, now_s: float) -> bool:
-        """Return whether the waiting entries may be proposed."""
-        return applied_slot >= self.busy_below and now_s >= self._open_at_s
-
-    def take(self) -> list[Entry]:
-        """Remove and return the waiting entries."""
-        waiting, self.waiting, self._sessions, self.busy_below = self.waiting, [], set(), 0
-        return waiting

@@ -300,8 +300,6 @@ class StateCopies:
             digests.leave_out(own, mended)
         for group in groups:
             if (size_bytes := sizes[min(group.objects)]) > LARGE_COPY_BYTES:
-                called = {record.info.family or object_id for object_id, record in group.objects.items()}
-                calls.applied.large_copies += tuple((each, size_bytes // len(called)) for each in called)
                 earliest_ns = state.time_ns + int(pause_after_s(size_bytes) * 1e9)
                 for alarm in filter(group.has, references.alarms):
                     if type(alarm.primitive) is Timer:

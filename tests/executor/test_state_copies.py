@@ -295,21 +295,17 @@ def test_a_log_that_is_cut_after_a_call_has_what_its_caller_was_told(here: Membe
     assert machine.objects[pids].instance.pids == told[:1]
 
 
-def test_a_state_larger_than_a_frame_is_copied_at_a_bounded_pace_while_other_calls_go_on(here: Members) -> None:
+def test_a_state_larger_than_a_frame_is_copied_while_other_calls_go_on(here: Members) -> None:
     pids, counter = create(here, 2 << 20, by_state=True), here.create(Counter).object_id
     futures = []
-    for number in range(1, 31):
+    for number in range(1, 6):
         futures.append(here.client.submit(calling(pids, "take")))
         assert call(here, counter, "increment") == number
     told = [each.result(PATIENCE_S) for each in futures]
     call(here, pids, "keep_storing")
-    until(lambda: len(call(here, pids, "read")) >= 33)
+    until(lambda: len(call(here, pids, "read")) >= 8)
     here.client.call(replace(upgrading(pids, Pids, lambda it: it.__dict__.update(ballast=b"", keep_storing=int))))
-    stamps_s = [
-        each.stamp_ns / 1e9 for each in map(decode_batch, log_of(here)) if each.copies and each.copies[0].offset
-    ]
-    assert len(copies_of(here, pids)) <= 4 + 2 * 2 * (stamps_s[-1] - stamps_s[0]), "2 MB each, of 4 MB a second"
-    assert [each[:30] for each in stored_by_each(here, pids)] == [told] * 2
+    assert [each[:5] for each in stored_by_each(here, pids)] == [told] * 2
 
 
 def test_timers_guards_and_keys_agree_with_a_leader_that_dies_at_once() -> None:
