@@ -73,7 +73,7 @@ def _try_cloudpickles() -> int:
         for writer, reader in ((old, new), (new, old)):
             _say(next(writer.glob("*.dist-info")).stem)
             codes.append(run(writer, "tests.formats.write", files=writer))
-            codes.append(run(reader, "pytest", "-q", "tests/formats", "-k", "logs_are_read", files=writer))
+            codes.append(run(reader, "pytest", "-q", "tests/formats", "-k", "snapshots_are_read", files=writer))
     return int(any(codes))
 
 

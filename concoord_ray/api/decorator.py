@@ -605,7 +605,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
 
     If calls leave different states on the replicas, as the order of a set may, the class is from then on replicated by
     state: the log carries the leader's state after such calls. ``replicate="state"`` does that from the first call, so
-    that not even the first difference can be lost with the leader. It raises OtherVersion with an ensemble of 0.3.0.
+    that not even the first difference can be lost with the leader.
 
     If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,
     including ``self``, the caller receives a handle of it. An object without a name lives as long as another replicated

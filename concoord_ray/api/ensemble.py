@@ -259,7 +259,7 @@ def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: 
     Use it when this cluster's classes need libraries that the other cluster lacks. The hand-over is an orderly one: no
     call is lost, and callers in both clusters keep their sessions and notice only a pause. The other cluster becomes a
     guest, so it takes over again if this one ends, unless it has an earlier release of this package. If it has another
-    Python, or a release before 0.3.0, its callers get errors.
+    Python, its callers get errors.
 
     This does what ``init`` does with these ``settings``, and no more if no other cluster owns the archive. Raises
     ConfigurationError without an archive, or if the hand-over has not ended after ``timeout_s``. Safe to repeat.

@@ -302,7 +302,7 @@ class Method(Generic[P, R]):
         """
         owner, block = owner or current_owner(), None
         if self._flags & _MAY_MEAN_GRANT:
-            owner, block = origin_of(client, self._handle.concoord_info(), self._name, owner, self._flags)
+            block = origin_of(client, self._handle.concoord_info(), owner, self._flags)
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
             client.tracker.note_task(owner)
         used = [] if used is None else used
@@ -313,7 +313,7 @@ class Method(Generic[P, R]):
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
         added = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
-        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block, False, added, True)
+        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block, False, added)
 
 
 class _GivingBack(Method[P, R]):
@@ -700,8 +700,8 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
     object alive until the log has recorded that this process has a handle of the object.
 
-    From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). Release 0.3.0 takes
-    that for a token too, and so records the handle at once, as any process of another job must.
+    From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). A process of another
+    job records the handle at once.
     """
     name, job, token = token if type(token) is tuple else (_name_of(ensemble), None, token)
     if info.name is not None:

@@ -107,7 +107,7 @@ class EnsembleStatus:
     is_guest: bool = False
     #: The members' release of this package; None if none answers.
     release: str | None = None
-    #: The number of processes with a session, by their release. An ensemble of release 0.3.0 does not count them.
+    #: The number of processes with a session, by their release.
     callers: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
     #: Those of the ``warnings`` that are about a limit that is 80 % used, or a certificate in the last tenth of its
     #: life. They do not affect ``is_ready``: a readiness probe that failed for them would itself cause an outage.

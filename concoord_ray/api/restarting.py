@@ -50,7 +50,7 @@ from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
-from concoord_ray.protocol.releases import RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.releases import RELEASE, is_older
 from concoord_ray.protocol.saved_state import SavedState, value_with
 from concoord_ray.ray_private.cluster import session_directory
 from concoord_ray.roles.archiver import contacts, run_info
@@ -75,8 +75,8 @@ def restart(
     Calls wait meanwhile. The new members have this process's release of the package, and read the TLS certificate anew.
     ``settings`` are as for ``init``. Those that are not given stay, whatever the environment says. ``archive`` cannot
     change, and ``max_frame_bytes`` can only rise. Processes that are connected already keep their own timeouts and
-    their lease. With ``new_secret=True`` they read the new secret from Ray; proxies, forked children and processes of
-    release 0.3.0 cannot, and lose their sessions.
+    their lease. With ``new_secret=True`` they read the new secret from Ray; proxies and forked children cannot, and
+    lose their sessions.
 
     After a change of release, a warning says where the old release's last snapshot is kept.
 
@@ -186,9 +186,8 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     replicas = _describe(old, _members(old, Role.REPLICA))
     if not replicas:
         raise QuorumLost("No replica answers.")
-    # A follower has time for this. But one of 0.3.0 gives no snapshot while any of its answers differ.
-    asks_leader = replicas[0].release == UNNAMED
-    index = max(replicas, key=lambda each: (each.is_leader == asks_leader, each.applied_slot)).member.index
+    # A follower has time for this.
+    index = max(replicas, key=lambda each: (not each.is_leader, each.applied_slot)).member.index
     slot = max(each.applied_slot for each in replicas)
     saved = SavedState.of(actors.snapshot_of(old, index, slot, _left_s(until_s)))
     known = {each.object_id for each in unloaded(saved).quarantined}
@@ -319,16 +318,16 @@ def _bring_back(former: Run, failed: Run) -> None:
 def _complete(former: Run, current: Run) -> None:
     """Wait until the new run serves. Then restart the gateways if they need a new package, certificate or limit.
 
-    After a new secret, the old gateways go on until their clients leave. Those of release 0.3.0 would stay for ever,
-    and admit whoever has the old secret.
+    After a new secret, the old gateways go on until their clients leave.
     """
     old, plan = former.plan, current.plan
     _await_leader(plan, _TIDY_S / 2)
+    if old.secret != plan.secret:
+        return
     has_changed = (former.release, old.config.max_frame_bytes) != (RELEASE, plan.config.max_frame_bytes)
     for key, report in actors.describe(old, actors.gateways_of(old), _ANSWER_S).reports.items():
-        is_stale = (has_changed or report.certificates) if old.secret == plan.secret else report.release == UNNAMED
-        if is_stale and (actor := actors.find_actor(old.actor_name(*key))):
-            ray.kill(actor, no_restart=old.secret != plan.secret)
+        if (has_changed or report.certificates) and (actor := actors.find_actor(old.actor_name(*key))):
+            ray.kill(actor, no_restart=False)
 
 
 def _remove(run: Run, current: Plan) -> None:

@@ -204,7 +204,8 @@ class _ProxiedObject(NamedTuple):
 
     def command(self, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Build the ``Call`` command for a method, as a call of the current thread or task."""
-        owner, block = origin_of(client, self.info, method, current_owner(), self.info.methods.get(method, 0))
+        owner = current_owner()
+        block = origin_of(client, self.info, owner, self.info.methods.get(method, 0))
         return replace(self.command_of(client, owner, method, args, kwargs), block=block)
 
     def command_of(
@@ -215,7 +216,7 @@ class _ProxiedObject(NamedTuple):
         info, encoded = self.info, self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()
         target, added = info.family or info.object_id, addition_in(info, method, kwargs)
-        return Call(target, method, owner, encoded, family_keys=keys, addition=added, knows_jobs=True)
+        return Call(target, method, owner, encoded, family_keys=keys, addition=added)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""

@@ -705,7 +705,7 @@ def _add_restart(add: AddCommand) -> None:
         description="Replace all members by new ones, which have this command's release of concoord_ray. Calls wait "
         "meanwhile, and holders keep what they hold. Settings that are not given stay. Safe to repeat.",
     )
-    losers = "proxies, forked children and programs of release 0.3.0 lose what they hold"
+    losers = "proxies and forked children lose what they hold"
     parser.add_argument("--new-secret", action="store_true", help=f"give the ensemble a new secret; {losers}")
     _add_number(parser, "--timeout", 600.0, (1, 86400), "give up after this long")
     settings = parser.add_argument_group("settings", "as for concoord.init(); a dictionary is given as JSON")

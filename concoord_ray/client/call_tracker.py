@@ -322,12 +322,6 @@ class CallTracker(LeaderClient):
         session = self._session
         return None if session is None else session.id
 
-    @property
-    def release(self) -> str | None:
-        """The release of the last known leader; None before the first."""
-        leading = self.requests.leading
-        return None if leading is None else leading.release
-
     def note_task(self, owner: str) -> None:
         """Watch for the end of a caller's Ray task, if it has one, since its next command may acquire something."""
         if IN_TASK in owner:

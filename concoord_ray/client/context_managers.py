@@ -48,7 +48,6 @@ from concoord_ray.errors import (
 from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
-from concoord_ray.protocol.releases import RELEASE, lack_of
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.signatures import seconds_of
 
@@ -654,19 +653,13 @@ class GrantValue(Acquisition):
             self._is_released |= is_release
         except Exception as error:
             _raise_if_lost(error, f"{self!r} is no longer held: {error}", rest)
-            if method == "lost" and type(error) is RuntimeError:  # Release 0.3.0 says so of a grant that is over.
-                raise GrantLost(error) from None
             raise
 
     def _naming(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
-        """Return a command with the grant's id. In the holder's process, it has the form that 0.3.0 knows too."""
+        """Return a command with the grant's id. In the holder's process, it is the holder's own call."""
         block = self._block
         if block is None or block.taking is None or block.taking.client is not client:
             return replace(command, block=grant)
-        # Release 0.3.0 lets a late release of an RWLock end whatever its caller holds by then.
-        is_unsafe = command.method in ("release_read", "release_write") and block.context.id.is_exact
-        if is_unsafe and (refusal := lack_of("BlockId.session", client.tracker.release or RELEASE)):
-            raise refusal
         if is_release and block.release is not None:  # Leave nothing to do for the end of the block.
             block.release.end(NO_RESULT)
             block.acquire.has_raised = self._is_released = True

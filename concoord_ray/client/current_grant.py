@@ -24,16 +24,9 @@ from concoord_ray.client.calls import TAKES
 from concoord_ray.client.client import Client
 from concoord_ray.protocol.callers import IN_TASK, NO_JOB, BlockId
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.protocol.releases import is_older
 
 #: Ended blocks pile up in a chain of tasks. Only the innermost so many stay.
 _MOST_ENDED = 64
-#: The methods for which release 0.3.0 takes any grant of the calling thread, although anybody may call them.
-_GUESSING = frozenset(
-    itertools.product(
-        ("Lock", "Semaphore", "BoundedSemaphore"), ("extend", "extend_all", "lost", "release", "release_all")
-    )
-)
 
 #: The numbers of blocks and jobs. They begin at the time, because a recovered ensemble may repeat a session's number.
 _numbers = itertools.count(time.time_ns() // 1000)
@@ -71,12 +64,8 @@ class BlockContext:
         return caller.partition(IN_TASK)[0] == self.id.holder.partition(IN_TASK)[0]
 
 
-def origin_of(client: Client, info: ObjectInfo, method: str, caller: str, flags: int) -> tuple[str, BlockId | None]:
-    """Return the ``owner`` and the ``block`` of a call that names no grant.
-
-    An ensemble of release 0.3.0 knows neither jobs nor outer blocks. Where it would therefore take another's grant for
-    the caller's own, the call gets an owner that holds nothing. That ensemble then raises instead of guessing.
-    """
+def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> BlockId | None:
+    """Return the ``block`` of a call that names no grant."""
     key, job = _key(client, info), job_of(caller, is_acquire=flags & TAKES != 0)
     blocks = [each.id for each in _blocks.get() if key in each.objects and not each.is_left_by(caller)]
     block = BlockId("", _job.get()[2], job=job) if _job.get()[0] == caller else None
@@ -84,11 +73,7 @@ def origin_of(client: Client, info: ObjectInfo, method: str, caller: str, flags:
         inner = blocks.pop()
         outer = tuple(each.number for each in blocks if each.is_open and each.holder == inner.holder)
         block = replace(inner, is_exact=False, job=job, is_named=False, outer=outer)
-    is_unclear = block is not None and bool(block.outer)
-    may_guess = (is_unclear or job == NO_JOB) and (info.class_name, method) in _GUESSING
-    if may_guess and (release := client.tracker.release) and is_older(release, "0.4.0"):
-        return f"not {caller}", block if block and block.holder and not is_unclear else None
-    return caller, block
+    return block
 
 
 def job_of(caller: str, *, is_acquire: bool) -> int:

@@ -40,7 +40,7 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
 
     Raises IdempotencyError if the arguments have no fingerprint.
     """
-    from concoord_ray.pickling.comparing import Unreadable, fingerprints  # noqa: PLC0415  # It would slow a first call.
+    from concoord_ray.pickling.comparing import Unreadable, fingerprint  # noqa: PLC0415  # It would slow a first call.
 
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs
@@ -51,7 +51,7 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
                 name: each for name, each in bound.items() if not _is_default(each, signature.parameters[name])
             }
     try:
-        return CallKey(str.__str__(key), *fingerprints(arguments, _instead))
+        return CallKey(str.__str__(key), fingerprint(arguments, _instead))
     except (TooTangled, Unreadable) as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
@@ -77,7 +77,7 @@ def _instead(value: Any) -> list[Any] | None:
     """Return what stands for a handle or a class in a fingerprint, or None for any other value.
 
     For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
-    name, to which ``fingerprints`` adds the module.
+    name, to which ``fingerprint`` adds the module.
     """
     if isinstance(value, type):
         return ["handle" if issubclass(value, Reference) or is_actor_handle(value) else value.__name__]

@@ -17,7 +17,6 @@ import time
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.gcs import Plan
-from concoord_ray.errors import OtherVersion
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Ended
 from concoord_ray.ray_private.cluster import ended_among
@@ -56,6 +55,5 @@ def _report(plan: Plan, ended: list[str]) -> bool:
         time.sleep(max(_HANDOVER_S, plan.config.session_ttl_s))
         if leader is None or client.tracker.leader != leader:
             return False
-        with contextlib.suppress(OtherVersion):  # That release keeps nothing for a job.
-            client.call(Ended(tuple(ended)), timeout_s=plan.config.quorum_timeout_s)
+        client.call(Ended(tuple(ended)), timeout_s=plan.config.quorum_timeout_s)
         return True

@@ -91,7 +91,7 @@ class Sandbox:
     def seed_generators(self, call: CallContext) -> None:
         """Prepare for the user code that a call is about to run. Give this to the state machine as ``on_user_code``."""
         # Seeds without a session are numbered, so every replica must take one, whatever modules it has imported.
-        if (self._generators or not call.session) and call.effects.is_sandboxed and Inside.thread:
+        if (self._generators or not call.session) and Inside.thread:
             self._seed(call, self._generators)
 
     def _seed(self, call: CallContext, places: Iterable[str]) -> None:

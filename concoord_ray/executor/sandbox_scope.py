@@ -32,9 +32,8 @@ class Inside:
 
 
 def sandboxed_call() -> CallContext | None:
-    """Return the call that this thread executes, if that call takes its time and random numbers from the log."""
-    call = executing() if Inside.thread == get_ident() else None
-    return call if call is not None and call.effects.is_sandboxed else None
+    """Return the call that this thread executes. It takes its time and random numbers from the log."""
+    return executing() if Inside.thread == get_ident() else None
 
 
 def calling_code() -> tuple[CallContext | None, str]:

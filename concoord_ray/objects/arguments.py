@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import numbers
 import operator
-from collections.abc import Callable
-from typing import Any, TypeVar, cast
 
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_3
-from concoord_ray.runtime.context import current, executing
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 #: ``threading.TIMEOUT_MAX`` of 64-bit Linux. It is fixed here, since replicas must agree on it.
 TIMEOUT_MAX_S = 9223372036.0
-
-
-def refuse_in_log_of_0_3(keyword: str) -> None:
-    """Raise the TypeError that release 0.3.0 has raised for a keyword that it lacked, if its log is being replayed."""
-    if current().effects.rules_version <= RULES_0_3:
-        raise TypeError(f"got an unexpected keyword argument {keyword!r}")
 
 
 def lock_timeout_s(blocking: bool, timeout: float) -> float | None:
@@ -122,21 +109,3 @@ def at_least_one(n: int) -> int:
     if n < 1:
         raise ValueError("n must be one or more")
     return n
-
-
-def newer_keywords(*names: str, after: int = RULES_0_1) -> Callable[[_F], _F]:
-    """Mark parameters that were added after a rules version. A call in an older log that gives one is refused again."""
-
-    def mark(function: _F) -> _F:
-        positional = function.__code__.co_varnames[: function.__code__.co_argcount]
-
-        @functools.wraps(function)
-        def checked(*args: Any, **kwargs: Any) -> Any:
-            if (call := executing()) is not None and call.effects.rules_version <= after:
-                for name in filter(names.__contains__, (*positional[: len(args)], *kwargs)):
-                    raise TypeError(f"{function.__qualname__}() got an unexpected keyword argument {name!r}")
-            return function(*args, **kwargs)
-
-        return cast("_F", checked)
-
-    return mark

@@ -40,8 +40,6 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 class Event(ShippedPrimitive):
     """A flag that calls can wait for. It stays set when the process that set it ends."""
 
-    _WAS_DROPPED_IN_0_2 = False
-
     def __init__(self) -> None:
         self._is_set = False
         self._queue = WaitQueue()

@@ -19,8 +19,7 @@ from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import extension_s
-from concoord_ray.protocol.callers import NO_JOB, BlockId, Owner, Scope
-from concoord_ray.protocol.commands import RULES_0_2
+from concoord_ray.protocol.callers import NO_BLOCK, NO_JOB, BlockId, Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 
@@ -58,8 +57,6 @@ class UnreleasedGrant(NamedTuple):
 
 #: Returns live grants, among them all those of one caller; or of all callers, if it is given None.
 LiveGrants = Callable[[Owner | None], Iterable[UnreleasedGrant]]
-#: The block of a grant or call that has none, because it is of an earlier release or of a timer.
-_NONE = BlockId("", 0)
 
 
 class Expiring(Protocol):
@@ -186,16 +183,11 @@ def meant(
     """Return the grants that the current call means, the newest first.
 
     With a ``name``, that is the grant that was acquired with this name, in any process. Otherwise ``_chosen`` has the
-    rule, and this function those of earlier releases. For callers of release 0.3.0, the first of these decides:
-
-    1. In a block, the grants that the caller has acquired in it; or else the block's own, while the block is open.
-    2. The caller's own.
-    3. For a release outside of an exact block, the only grant of its scope, if a ``ttl`` is involved.
+    rule.
 
     Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone.
     """
-    call = current()
-    caller, block = call.owner, call.owner.block
+    caller = current().owner
 
     def of(owner: Owner | None, scope: Scope | None = caller.scope) -> list[UnreleasedGrant]:
         grants = [*live(owner), *(() if expiries is None else expiries.of_scope(scope))]
@@ -205,31 +197,17 @@ def meant(
             grants = [each for each in grants if each.owner.scope == scope]
         return sorted(grants, key=lambda each: (each.owner != caller, -each.number)) if len(grants) > 1 else grants
 
-    if call.effects.rules_version <= RULES_0_2:  # It had no names or blocks, and guessed.
-        if name is not None:
-            raise TypeError("got an unexpected keyword argument 'name'")
-        return of(None) if is_release else of(caller) or of(None)
-    if name is not None:
-        grants = _only([each for each in of(None, None) if each.owner.label == name], f"with the name {name!r}")
-    elif block is not None and block.job:
-        return _chosen(of, caller, block, is_release=is_release)
-    elif block is not None:
-        own = of(caller)
-        if not (grants := [each for each in own if _number_of(each) == block.number]):
-            holder = Owner(caller.session, block.holder)
-            # A re-entrant lock has one grant, from the outermost block.
-            held = [each for each in of(holder, holder.scope) if block.is_open and _number_of(each) <= block.number]
-            innermost = max(map(_number_of, held), default=0)
-            grants = [each for each in held if _number_of(each) == innermost] or own
-    elif not (grants := of(caller)) and not is_release and of(None):
-        raise _unknown("the grants of this process are those of other tasks or threads")
-    if grants or not is_release:
-        return grants
-    if name is not None or (block is not None and block.is_exact):
+    if name is None:
+        return _chosen(of, caller, block_of(caller), is_release=is_release)
+    grants = [grant for grant in of(None, None) if grant.owner.label == name]
+    if len(grants) > 1:
+        raise RuntimeError(
+            f"It is not known which grant this call means, so nothing was done: there are {len(grants)} unreleased "
+            f"grants with the name {name!r}. Acquire each with a name= of its own, and pass that name=."
+        )
+    if is_release and not grants:
         raise too_late("release", _NO_GRANT)
-    grants = of(None)
-    is_timed = any(each.why or (expiries and expiries.first_due([each.number])) for each in grants)
-    return _only(grants, "in this process or Ray task") if is_timed else []
+    return grants
 
 
 def _chosen(
@@ -267,25 +245,12 @@ def _chosen(
 
 
 def block_of(owner: Owner) -> BlockId:
-    """Return the block of a call or a grant, with the defaults if it has none."""
-    return owner.block or _NONE
+    """Return the block of a call or a grant, or ``NO_BLOCK``."""
+    return owner.block or NO_BLOCK
 
 
 def _number_of(grant: UnreleasedGrant) -> int:
     return block_of(grant.owner).number
-
-
-def _only(grants: list[UnreleasedGrant], where: str) -> list[UnreleasedGrant]:
-    if len(grants) > 1:
-        raise _unknown(f"there are {len(grants)} unreleased grants {where}")
-    return grants
-
-
-def _unknown(why: str) -> RuntimeError:
-    return RuntimeError(
-        f"It is not known which grant this call means, so nothing was done: {why}. Make the call in a task or "
-        f"thread that the holder has started since the grant. Or acquire with a name= of its own, and pass that name=."
-    )
 
 
 def extension(expiries: Expiries | None, grants: list[UnreleasedGrant], seconds: float) -> Callable[[], bool]:

@@ -50,7 +50,7 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, block_of, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_0_3, WaitLoop
+from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Primitive, Waiter, current
@@ -247,9 +247,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
             return False
         effects = current().effects
         effects.changing()
-        if effects.rules_version > RULES_0_1 and self._lingering is None:
+        if self._lingering is None:
             self._expiries = self._expiries or Expiries(self)
-            by = f", called by {current().describe_caller()}" if effects.rules_version > RULES_0_3 else ""
+            by = f", called by {current().describe_caller()}"
             self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, _FORCED + by))
         self._end_grant(taken=True)
         self._token = effects.next_token()
@@ -491,10 +491,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _meant(self, token: int | None, name: str | None, *, is_release: bool = False) -> list[UnreleasedGrant]:
         """Return the grants that the current call means, the newest first. Only the first can be the live one."""
         if token is None:
-            call, grants = current(), meant(self._expiries, self._live_grants, name, is_release=is_release)
-            if not grants and call.effects.rules_version <= RULES_0_2:  # It also looked at other Ray tasks' grants.
-                return [each for each in self._live_grants() if each.owner.session == call.session]
-            return grants
+            return meant(self._expiries, self._live_grants, name, is_release=is_release)
         if name is not None:
             raise TypeError("give either the grant's token or its name, not both")
         if self._expiries is not None and (lost := self._expiries.expired(token)) is not None:

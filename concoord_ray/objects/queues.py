@@ -109,7 +109,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     As with ``queue.Queue``, there is no ``len``, and ``bool(queue)`` is always True: use ``qsize`` and ``empty``.
     """
 
-    _WAS_DROPPED_IN_0_2, _GETS_ITEMS_BACK = False, True
+    _GETS_ITEMS_BACK = True
 
     def __init__(self, maxsize: int = 0) -> None:
         self._maxsize = whole_number(maxsize, "maxsize")

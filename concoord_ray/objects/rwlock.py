@@ -24,7 +24,6 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, block_of, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.methods import (
@@ -145,9 +144,9 @@ class RWLock(ShippedPrimitive):
     def lost(self, *, name: str | None = None) -> bool:
         """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
         call, grants = current(), meant(self._expiries, self._live_grants, name)
-        other = None if not grants or grants[0].owner == call.owner else grants[0].owner
-        if not grants or (other is not None and call.effects.rules_version <= RULES_0_2):
+        if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")
+        other = None if grants[0].owner == call.owner else grants[0].owner
         return bool(grants[0].why) or cast("bool", self._watchers.park(self, note=other))
 
     # The hooks of ``Primitive``.
@@ -239,7 +238,7 @@ class RWLock(ShippedPrimitive):
     def _release(self, mode: _RWMode) -> None:
         owner = current().owner
         hold, block = self._holds.get(owner), block_of(owner)
-        if hold is not None and block.job and (block.is_exact or self._expiries is not None):
+        if hold is not None and (block.is_exact or self._expiries is not None):
             grants = meant(self._expiries, self._live_grants, None, is_release=True)
             if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
                 raise too_late("release", grants[0].why)

@@ -37,7 +37,6 @@ from concoord_ray.objects.bases import (
 )
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, block_of, extension, meant, too_late
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import RULES_0_2
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
 from concoord_ray.runtime.methods import (
@@ -148,7 +147,7 @@ class Holdings:
         every, keys = self._by_key[()], _keys(owner)[: 3 if self._by_anyone else 2]
         meant = {number: every[number] for number in first if number in every}
         choices = [meant] if meant else [self._by_key[key] for key in keys if key in self._by_key]
-        for spares, grants in product((block_of(owner).job != 0, False), choices):
+        for spares, grants in product((True, False), choices):
             timed, oldest = tee(n for n, hold in grants.items() if not (spares and block_of(hold.owner).is_named))
             if number := (self.expiries and self.expiries.first_due(timed)) or next(oldest, 0):
                 yield every[number]
@@ -244,7 +243,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         self._bound: int | None = None
         #: Calls of ``acquire``, each with its ``_PermitRequest``.
         self._queue = WaitQueue()
-        #: Calls of ``lost``, each with the ``_Key`` that selects the grants that it watches.
+        #: Calls of ``lost``, each with the ``_Key`` of the grant that it watches.
         self._watchers = WaitQueue()
         self._holdings = Holdings(self, by_anyone=not holders_only)
 
@@ -309,8 +308,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """
         n, call, expiries = at_least_one(n), current(), self._holdings.expiries
         block = block_of(call.owner)
-        is_in_block = bool(block.holder) if block.job else call.owner.block is not None
-        is_any = expiries is None and name is None and not is_in_block  # Then the search is not needed.
+        is_any = expiries is None and name is None and not block.holder  # Then the search is not needed.
         grants = [] if is_any else meant(expiries, self._holdings.live_grants, name, is_release=True)
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
@@ -318,7 +316,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if block.is_named and block.is_exact:  # Others may have released a part of the grant.
             late += max(0, n - sum(each.amount for each in grants))
         if n > late:
-            self._release(call, n - late, grants if call.effects.rules_version > RULES_0_2 else [])
+            self._release(call, n - late, grants)
         if late:
             raise too_late("release", next((each.why for each in grants if each.why), "others have released a part"))
 
@@ -342,15 +340,11 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         Return True at once if a permit's ``ttl`` is already over and its holder has not called ``release`` since.
         Raises RuntimeError if there is no such permit.
         """
-        call, grants = current(), meant(self._holdings.expiries, self._holdings.live_grants, name)
+        grants = meant(self._holdings.expiries, self._holdings.live_grants, name)
         if not grants:
             raise RuntimeError("cannot await the loss of a permit that is not held")
         holder, number, _, why = grants[0]
         key: _Key = holder.scope, holder.name, number
-        if holder != call.owner and call.effects.rules_version <= RULES_0_2:
-            key = key[:1]
-        elif holder == call.owner and name is None and call.owner.block is None:
-            key = key[:2]
         return bool(why) or cast("bool", self._watchers.park(self, note=key))
 
     @method
@@ -458,7 +452,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Free the permits of a grant whose ``ttl`` is over."""
-        self._tell_watchers((*_keys(owner), (owner.scope, owner.name, number)).__contains__, taken=True)
+        self._tell_watchers(lambda key: key == (owner.scope, owner.name, number), taken=True)
         permits = self._holdings.expire(number)
         self._add(permits)
         return permits

@@ -16,7 +16,7 @@ from typing import Any, Generic, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import IdempotencyError
-from concoord_ray.objects.arguments import refuse_in_log_of_0_3, whole_number
+from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.pickling.opaque_values import for_reader, opened
@@ -478,7 +478,6 @@ class Map(Watchable[K, V], KeepsTimes):
         """Return the scope with which the items of the present write end, or None if they are not ephemeral."""
         if not ephemeral:
             return None
-        refuse_in_log_of_0_3("ephemeral")
         call = current()
         call.effects.changing()
         if not call.session:
@@ -521,7 +520,7 @@ class Map(Watchable[K, V], KeepsTimes):
     def _sweep_after(self, seconds: float) -> None:
         """Set the timer that searches for expired items, unless it is already set for an earlier time."""
         seconds = min(max(seconds, _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)), LONGEST_DELAY_S)
-        if self._sweep_at < _now():  # The timer is overdue, as in a log of release 0.1.0 after a restart.
+        if self._sweep_at < _now():  # The timer is overdue, as in a burst of timers.
             seconds = 0.0
         elif self._sweep_at <= _now() + seconds:
             return

@@ -26,10 +26,10 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 from typing_extensions import override
 
 from concoord_ray.errors import HistoryLost
-from concoord_ray.objects.arguments import refuse_in_log_of_0_3, wait_timeout_s, whole_number
+from concoord_ray.objects.arguments import wait_timeout_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer
 from concoord_ray.protocol.changes import Change, Watch
-from concoord_ray.protocol.commands import RULES_0_3, WatchLoop
+from concoord_ray.protocol.commands import WatchLoop
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, Waiter, current
 from concoord_ray.runtime.methods import OnlyByHandle, blocking, in_caller
@@ -108,7 +108,7 @@ class _Wakeups(Primitive):
             queue, (history, place, change) = next(iter(self.due.items()))
             result = Shared([change])
             while (waiter := queue.turn()) is not None:
-                if self._room <= 0 and effects.rules_version > RULES_0_3:
+                if self._room <= 0:
                     effects.alarm(self, _WAKEUP_INTERVAL_S)
                     return
                 self._room -= 1
@@ -372,7 +372,6 @@ class Watchable(ShippedContainer, Generic[K, V]):
     def _selector(self, key: Any, prefix: Any) -> _Selector | None:
         if key is None and prefix is None:
             return None
-        refuse_in_log_of_0_3("key" if prefix is None else "prefix")
         if not self._HAS_KEYS:
             raise TypeError(f"{type(self).__name__} has no keys: watch it without key= and prefix=")
         if prefix is not None and (key is not None or not isinstance(prefix, _HAS_PREFIXES)):

@@ -12,9 +12,6 @@ Invariants:
 An item whose attempt has failed waits, and then goes behind the others of its priority, so that it does not hold them
 up. The item of a cancelled ``receive`` or of a ``release`` goes before them, and that attempt does not count. Nor
 does it if the ``release`` has a delay, after which the item goes behind the others.
-
-In the rules of 0.1.0, ids count from 1, ``put`` returns None, retries do not wait, and ``done`` is not
-counted.
 """
 
 from __future__ import annotations
@@ -34,7 +31,6 @@ from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import (
     at_least_one,
     duration_s,
-    newer_keywords,
     queue_timeout_s,
     time_limit_s,
     whole_number,
@@ -42,7 +38,7 @@ from concoord_ray.objects.arguments import (
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.protocol.callers import Scope
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, Shape
+from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.payloads import payload_of
 from concoord_ray.protocol.tags import stored
@@ -238,7 +234,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     _taken_back: _TakenBack | None = None
 
-    @newer_keywords("retry_delay", "max_retry_delay")
     def __init__(
         self,
         max_attempts: int | None = 5,
@@ -249,7 +244,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         max_retry_delay: float = _MAX_RETRY_DELAY_S,
     ) -> None:
         self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
-        #: The last id under the rules of 0.1.0.
+        #: Unused. The attributes of a shipped class stay as its callers know them (``protocol.tags``).
         self._last_id = 0
         self._acknowledged = 0
         self._ready = _ReadyItems()
@@ -325,7 +320,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     @undoable
-    @newer_keywords("priority")
     def put(
         self, item: T, delay: float = 0, *, priority: int = 0, block: bool = True, timeout: float | None = None
     ) -> int:
@@ -341,7 +335,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     @undoable
-    @newer_keywords("priority")
     def put_many(
         self,
         items: Iterable[T],
@@ -362,7 +355,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     @undoable
-    @newer_keywords("priority")
     def put_nowait(self, item: T, delay: float = 0, *, priority: int = 0) -> int:
         """Same as ``put(item, delay, priority=priority, block=False)``."""
         return cast("int", self._offer((item,), delay, priority, 0.0, is_many=False))
@@ -420,7 +412,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     @takes
-    @newer_keywords("detach")
     def receive(self, timeout: float | None = None, *, detach: bool = False) -> Delivery[T]:
         """Wait for the next item, and return its delivery. Finish that by ``ack``, ``nack``, ``reject`` or ``release``.
 
@@ -434,7 +425,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     @method
     @takes
-    @newer_keywords("detach")
     def receive_many(self, n: int, timeout: float | None = None, *, detach: bool = False) -> list[Delivery[T]]:
         """Receive up to ``n`` items. Like ``receive``, this waits for one item, but not for more."""
         return cast("list[Delivery[T]]", self._receive(at_least_one(n), queue_timeout_s(True, timeout), detach=detach))
@@ -484,8 +474,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         item = self._find(delivery)
         if item is not None:
             self._end_delivery(item)
-            if current().effects.rules_version != RULES_0_1:
-                self._acknowledged += 1
+            self._acknowledged += 1
             self._serve()
         return item is not None
 
@@ -526,7 +515,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @method
     @gives_back
     @by_receipt
-    @newer_keywords("delay", after=RULES_0_2)
     def release(self, delivery: Delivery[T] | str, delay: float = 0) -> bool:
         """Hand back a delivery whose job has not begun, so that it uses up no attempt. Any process may call this.
 
@@ -721,9 +709,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             return result
         if timeout_s == 0:
             raise Full
-        # A note of release 0.1.0 is the same whether it was replayed or read from a snapshot.
-        note = offer[:2] if current().effects.rules_version == RULES_0_1 else offer
-        return self._putters.park(self, timeout_s=timeout_s, note=note)
+        return self._putters.park(self, timeout_s=timeout_s, note=offer)
 
     def _put(
         self,
@@ -731,20 +717,16 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         values: tuple[Any, ...],
         delay_s: float,
         priority: int = 0,
-        is_many: bool | None = None,
-    ) -> int | list[int] | None:
-        """Add items, and return the result of their call. ``is_many`` is None if release 0.1.0 has logged it."""
+        is_many: bool = False,
+    ) -> int | list[int]:
+        """Add items, and return the result of their call."""
         effects = current().effects
         effects.changing()
-        if effects.rules_version == RULES_0_1:
-            ids, is_many = range(self._last_id + 1, self._last_id + 1 + len(values)), None
-            self._last_id += len(values)
-        else:
-            ids = effects.new_ids(len(values))
+        ids = effects.new_ids(len(values))
         self._enqueue([_WorkItem(item_id, value, priority) for item_id, value in enumerate(values, ids.start)], delay_s)
         if isinstance(call, Waiter) or call.may_wait:
             effects.granted(call.session, call.seq, self, _PutWork(ids.start, ids.stop - 1))
-        return None if is_many is None else list(ids) if is_many else ids.start
+        return list(ids) if is_many else ids.start
 
     def _undo_put(self, put: _PutWork) -> None:
         for item_id in range(put.first, put.last + 1):
@@ -847,7 +829,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     def _take_back(self, items: list[_WorkItem], reason: str, *, others_may_be_dead: bool = False) -> None:
         """Fail deliveries without their receivers' knowledge."""
-        for item in items if current().effects.rules_version != RULES_0_1 else ():
+        for item in items:
             self._taken_back = self._taken_back or _TakenBack()
             self._taken_back.add(item.receipt, reason)
         self._fail(items, reason, others_may_be_dead=others_may_be_dead)
@@ -900,8 +882,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     def _retry_wait_s(self, attempts: int, jitter: float) -> float:
         """Return how long an item waits after this many failed attempts. ``jitter`` is between 0 and 1."""
-        if current().effects.rules_version == RULES_0_1:
-            return 0.0
         doubled_s = self._retry_delay_s * 2.0 ** min(attempts - 1, 100)  # A far higher power would overflow.
         longest_s = min(doubled_s * _JITTER, self._max_retry_delay_s)
         shortest_s = min(max(longest_s / _JITTER, self._retry_delay_s), longest_s)

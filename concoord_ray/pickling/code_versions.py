@@ -53,7 +53,7 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, nested_code,
 from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.tracebacks import own_constants
-from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_2, RULES_0_3
+from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
 from concoord_ray.runtime.methods import without_additions
@@ -129,7 +129,7 @@ class CommandCache:
         call, (maxsize, typed) = executing(), self._parameters
         key: Any = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args  # As functools makes it.
         is_shared = _is_plain(key)
-        if call is None or call.effects.rules_version <= RULES_0_2 or (self.version == b"" and not is_shared):
+        if call is None or (self.version == b"" and not is_shared):
             return self._of_command()(*args, **kwargs)
         if typed:
             key += tuple(map(type, (*args, *kwargs.values())))
@@ -194,7 +194,7 @@ class CommandCache:
         self._cached = None
         if (call := executing()) is not None and call.effects.may_store():
             self.entries.clear()
-            self.clears += call.effects.rules_version > RULES_0_3 and self.version is not None
+            self.clears += self.version is not None
             self._of_object(call).clear()
 
 

@@ -9,7 +9,7 @@ They differ in which mistake is the worse one:
 - A ``Sampler`` must never find equal values different, since copies or a quarantine would follow. So it leaves out
   whatever it cannot read, or a snapshot does not keep exactly, such as the code of a function. It also has a budget,
   which a ``ResultHasher`` has not.
-- ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
+- ``fingerprint`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
   ``==`` ignores too, and raises if there is something that it cannot read.
 """
 
@@ -373,29 +373,25 @@ def _last_items(base: str, value: Any) -> list[Any] | None:
     return list(islice(newest_first, _LAST_ITEMS))
 
 
-def fingerprints(value: Any, instead: Instead) -> tuple[bytes, bytes | None, bytes | None]:
-    """Return a hash of a whole value, however large, and those that releases 0.1.0 and 0.2.0 gave it, if they differ.
+def fingerprint(value: Any, instead: Instead) -> bytes:
+    """Return a hash of a whole value, however large. Idempotency keys store it, so it must never change.
 
     The order of a dict's items does not count. ``instead`` is as for ``digest``. Raises TooTangled or Unreadable.
     """
     walk = _EqualWalk(instead)
     found = walk.hashed([value])
-    if walk.is_as_before:
-        return found, None, None
-    first = or_nothing(lambda: WholeWalk(instead).hashed([value]))  # If that release refused it, no key has its hash.
-    second = walk.has_left_out and or_nothing(lambda: _hash([ExactWalk(instead).hashed([value])]))
-    return _hash([found]), first or None, second or None  # Hashed again, so that it equals no hash of 0.1.0.
+    return found if walk.is_all_builtin else _hash([found])
 
 
 class ExactWalk(_ContentWalk, WholeWalk):
-    """Walks over all of a value. Release 0.2.0 has computed the fingerprints of calls by this walk."""
+    """Walks over all of a value."""
 
     def __init__(self, instead: Instead) -> None:
         WholeWalk.__init__(self, lambda value: None if isinstance(value, type) else instead(value))
         self._readers = {}
         self._name_of = instead
-        #: Whether the value has only plain values, builtin containers and handles, which ``WholeWalk`` hashes alike.
-        self.is_as_before = True
+        #: Whether the value has only plain values, builtin containers and handles.
+        self.is_all_builtin = True
 
     @override
     def _name(self, cls: type) -> str:
@@ -409,7 +405,7 @@ class ExactWalk(_ContentWalk, WholeWalk):
 
     @override
     def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
-        self.is_as_before = False
+        self.is_all_builtin = False
         cls = type(value)
         try:
             if issubclass(cls, type):
@@ -443,20 +439,16 @@ class ExactWalk(_ContentWalk, WholeWalk):
 class _EqualWalk(ExactWalk):
     """Leaves out what tells a request from the equal one that was read back from its JSON, as by a retry."""
 
-    has_left_out = False
-
     @override
     def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
         if type_name(type(value)) not in ("datetime.datetime", "datetime.time", "uuid.UUID", "decimal.Decimal"):
             return super().contents(value, kind)
-        self.has_left_out = True
         # The text of a time has its offset, and not the class of its zone.
         return [value.normalize(_UNROUNDED).as_tuple()[:] if type(value) is Decimal else str(value)]
 
     @override
     def _attributes(self, value: Any, state: Any, kind: TypeInfo) -> list[Any]:
         if type(state) is dict and not _FIELDS_SET.isdisjoint(state) and type(state.get("__dict__")) is dict:
-            self.has_left_out = True
             state = {name: each for name, each in state.items() if name not in _FIELDS_SET}
             state["__dict__"] = _plainly(state["__dict__"])
         return super()._attributes(value, state, kind)

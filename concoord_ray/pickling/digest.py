@@ -2,8 +2,8 @@
 
 A *budget* limits the work for one digest, so only a sample of a large value is hashed.
 
-The digests of this module are stored: as the version of a class, for the variables of its code, and for the idempotency
-keys of release 0.1.0. So they must never change. ``comparing`` builds on these walks, and reads objects more exactly.
+The digests of this module are stored: as the version of a class, for the variables of its code, and for idempotency
+keys. So they must never change. ``comparing`` builds on these walks, and reads objects more exactly.
 """
 
 from __future__ import annotations
@@ -351,10 +351,7 @@ class Walk:
 
 
 class WholeWalk(Walk):
-    """A walk that ignores its budget, and treats the items of a dict as a set. Each object contributes one hash.
-
-    Release 0.1.0 has computed the fingerprints of calls by this walk.
-    """
+    """A walk that ignores its budget, and treats the items of a dict as a set. Each object contributes one hash."""
 
     def __init__(self, instead: Instead) -> None:
         super().__init__(0, instead)

@@ -43,7 +43,7 @@ _FRAME = re.compile(r"^  File .*\n(?:    .*\n)*", re.MULTILINE)
 
 
 class _SentException(msgspec.Struct, array_like=True):
-    """An exception in a reply. Snapshots keep replies, and those of release 0.1.0 have only the first two fields."""
+    """An exception in a reply. Snapshots keep replies, so this is a stored format."""
 
     parts: bytes
     traceback: str

@@ -69,7 +69,7 @@ class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Whether a release is only for the block's grant. Otherwise it may be a signal, as in ``threading``.
     is_exact: bool = False
     is_open: bool = True
-    #: The number of the caller's job. It is 0 for callers of release 0.3.0, which keep their rule.
+    #: The number of the caller's job.
     job: int = 0
     #: Whether the call is the block's own, or that of a ``Grant``, and not merely made in the block.
     is_named: bool = False

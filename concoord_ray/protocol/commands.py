@@ -17,7 +17,7 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.paxos.messages import Member
-from concoord_ray.protocol.callers import NO_BLOCK, BlockId, CallSite, Creator
+from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.protocol.tags import stored
@@ -29,9 +29,8 @@ BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
 #: record.
 OUTSIDE_LOG = -1
-#: The versions of the rules by which commands are executed. Each batch names its own, so that a later release replays a
-#: log as it was executed. ``RULES_0_1`` is that of release 0.1.0, and so on.
-RULES_0_1, RULES_0_2, RULES_0_3, RULES_VERSION = 1, 2, 3, 4
+#: The version of the rules by which commands are executed. Each release has a new one, and executes no slot of another.
+RULES_VERSION = 5
 ENTROPY_BYTES = 32
 
 
@@ -173,8 +172,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_token: int = 0
     checked_slots: int = 0
     raised: tuple[tuple[int, int], ...] = ()
-    #: The leader's ``RULES_VERSION``. It holds from this slot on.
-    rules_version: int = RULES_0_1
+    #: The leader's ``RULES_VERSION``.
+    rules_version: int = RULES_VERSION
     #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
     entropy: bytes = b""
     #: Whether the replicas compare their states after this slot (Rule R25). The leader decides it, so that even
@@ -454,7 +453,7 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     """Delete an object. Calls parked in it fail with ``NoSuchObject``."""
 
     object_id: int
-    #: Whether to delete it even while somebody holds a grant of it, as release 0.1.0 always did.
+    #: Whether to delete it even while somebody holds a grant of it.
     force: bool = True
     #: Whether only to find out if it would be refused.
     is_trial: bool = False
@@ -469,10 +468,8 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     text: str
     #: A hash of the call's arguments, which is the same for equal arguments in every process.
     fingerprint: bytes
-    #: The fingerprint that release 0.1.0 gave the same arguments, if that was another. It is never stored: it only
-    #: recognizes the retry of a call that was made before the update.
+    #: Unused. The records of callers only grow (``protocol.releases``).
     former: bytes | None = None
-    #: The same for release 0.2.0.
     second_former: bytes | None = None
 
 
@@ -500,14 +497,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     was_read: bool = False
     #: The key in ``releases.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the caller reads it.
     addition: str = ""
-    #: Whether a ``block`` of None stands for ``NO_BLOCK``, as it does for callers after release 0.3.0.
-    knows_jobs: bool = False
-
-    def block_under(self, rules_version: int) -> BlockId | None:
-        """Return the block as these rules read it. Those of release 0.3.0 drop what later callers add."""
-        if rules_version > RULES_0_3:
-            return self.block or (NO_BLOCK if self.knows_jobs else None)
-        return self.block and BlockId(*msgspec.structs.astuple(self.block)[:4])
+    #: Only an ensemble of release 0.4.0 reads this. If it is False, that chooses grants by an older rule.
+    knows_jobs: bool = True
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):

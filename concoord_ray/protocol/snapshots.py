@@ -30,8 +30,8 @@ class SnapshotFailed(ConcoordError):
         self.path = path
 
 
-#: Formats 2 and 3 only add fields. Each has its own number because an earlier release would silently drop them.
-STATE_FORMAT = 4
+#: Each release has a new format, since an earlier one would silently drop the fields that it does not know.
+STATE_FORMAT = 5
 _MAGIC = b"CCST"
 #: Versions before the first release wrote this magic, and numbered their formats separately.
 _DEVELOPMENT_MAGIC = b"CCRS"

@@ -41,7 +41,6 @@ from concoord_ray.paxos.messages import (
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import (
     ENTROPY_BYTES,
-    RULES_VERSION,
     Batch,
     Entry,
     ExpireSession,
@@ -852,7 +851,6 @@ class Service:
             last_token=max(self.last_token, self._least_token),
             checked_slots=applied - self._checked_slot,
             raised=raised,
-            rules_version=RULES_VERSION,
             entropy=self._entropy(ENTROPY_BYTES),
             digests=self._take_digests() if self.unchecked else (),
             horizon_ns=horizon_ns,

@@ -92,7 +92,7 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
 
     #: The replica that the gateway sends its requests to.
     leader: Member | None = None
-    #: That replica's announcement. A gateway of release 0.3.0 does not pass it on.
+    #: That replica's announcement.
     leading: Leading | None = None
 
 

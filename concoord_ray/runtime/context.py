@@ -12,7 +12,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
-from operator import attrgetter
 from random import Random
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
@@ -61,8 +60,6 @@ class CallContext:
         self.seq = seq
         self._caller = caller
         self._site, self._block = (None, None) if origin is None else (origin.site, origin.block)
-        if type(origin) is Call:
-            self._block = origin.block_under(effects.rules_version)
         self._owner: Owner | None = None
         self.object_id = object_id
         self.method = ""
@@ -268,8 +265,6 @@ class Primitive:
     object_id = 0
     #: The changes that a call has made before it waits here, for the error of a call that a timeout cancels.
     _AFTER_CANCELLATION = ""
-    #: Whether release 0.2.0 has asked ``_is_as_new``. Its logs are replayed alike.
-    _WAS_DROPPED_IN_0_2 = True
     #: Whether ``_give_back`` may matter even when the primitive is as new, because it returns an item.
     _GETS_ITEMS_BACK = False
 
@@ -460,18 +455,7 @@ class Effects(Protocol):
 
     @property
     def expiry_time_ns(self) -> int:
-        """The clock by which the items of a ``Map`` expire: ensemble time plus a constant.
-
-        Release 0.1.0 used wall time, and stored its deadlines so. This clock goes on from that release's last reading.
-        """
-
-    @property
-    def rules_version(self) -> int:
-        """The version of the rules for this slot: ``RULES_VERSION``, unless an earlier release's log is replayed."""
-
-    @property
-    def is_sandboxed(self) -> bool:
-        """Whether ``time.time()``, ``os.urandom()`` and the like answer from the log (``executor.sandbox``)."""
+        """The clock by which the items of a ``Map`` expire: ensemble time plus a constant."""
 
     #: Whether every replica runs the present code.
     is_in_log: bool = True
@@ -616,9 +600,6 @@ class ReadOnlyEffects(Effects):
     holds = _refusal("hold anything")
     holds_no_more = released = _refusal("release anything")
     time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
-    rules_version, is_sandboxed = (
-        property(attrgetter(f"_effects.{name}")) for name in ("rules_version", "is_sandboxed")
-    )
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
     id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))

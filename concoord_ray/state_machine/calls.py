@@ -37,8 +37,6 @@ from concoord_ray.protocol.commands import (
     PLAIN,
     RAISES_IN_REPLAY,
     REFUSED,
-    RULES_0_1,
-    RULES_0_2,
     Cancel,
     CancelResult,
     Entry,
@@ -226,8 +224,6 @@ class Calls(TableEffects):
             if record is None or not may_differ(record, method):
                 return
             note_run(state, object_id, method)
-            if state.rules_version <= RULES_0_2:
-                return
             replies = own_digests(state, state.next_slot, self.applied)
             replies.entries[object_id, method] = self.marker.entry
         if answer is not None and answer.outcome is PLAIN:
@@ -535,8 +531,7 @@ class Calls(TableEffects):
                 alarm.deadline_ns = ON_HOLD_NS
                 self.state.timers.set(alarm)
             else:
-                if self.state.rules_version > RULES_0_2:
-                    self.touched[object_id] = None
+                self.touched[object_id] = None
                 note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2])
                 # The callback must not seem early to the call that has set the timer.
                 self.tick(object_id, max(0, alarm.primitive._lead_ns - self.lead_ns(object_id)))
@@ -608,18 +603,12 @@ class Calls(TableEffects):
     def lead_ns(self, object_id: int) -> int:
         state = self.state
         of_group = state.group_leads_ns.get(self._first_of_group(object_id), 0) if state.group_leads_ns else 0
-        return state.lead_ns + of_group if state.rules_version > RULES_0_2 else 0
+        return state.lead_ns + of_group
 
     @property
     @override
     def expiry_time_ns(self) -> int:
-        state = self.state
-        return state.wall_ns if state.rules_version == RULES_0_1 else state.time_ns + state.expiry_offset_ns
-
-    @property
-    @override
-    def rules_version(self) -> int:
-        return self.state.rules_version
+        return self.state.time_ns + self.state.expiry_offset_ns
 
     @property
     @override
@@ -633,7 +622,7 @@ class Calls(TableEffects):
 
     @override
     def may_store(self) -> bool:
-        return self.state.rules_version > RULES_0_2
+        return True
 
     @override
     def caches(self, object_id: int) -> dict[Any, Any]:
@@ -668,15 +657,8 @@ class Calls(TableEffects):
         object_id = current().object_id
         draw = self.draws[object_id] = self.draws.get(object_id, 0) + 1
         name = f"{self.state.ensemble}/{self.state.next_slot}/{draw + (object_id << 32)}"
-        if self.state.rules_version == RULES_0_1:
-            return random.Random(name)
         # The numbers of a ``Random`` give its seed away, so the seed is a hash that does not give the entropy away.
         return random.Random(hashlib.blake2b(name.encode(), key=self.state.entropy).digest())
-
-    @property
-    @override
-    def is_sandboxed(self) -> bool:
-        return self.state.rules_version != RULES_0_1
 
     @override
     def seed(self, call: CallContext) -> bytes:

@@ -24,8 +24,6 @@ from msgspec.structs import replace
 from concoord_ray.pickling.comparing import Sampler
 from concoord_ray.protocol.commands import (
     PLAIN_TYPES,
-    RULES_0_3,
-    RULES_VERSION,
     Batch,
     FaultKind,
     FaultRecord,
@@ -113,8 +111,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     with_codes = {record.group.codes: abs(each) for each in due if (record := objects.usable(abs(each)))}
     with_variables = {*with_codes.values(), *batch.examines}
     sampler, states, values = Sampler(slot), {}, 0
-    # The digests of another release may be computed otherwise.
-    compared = sorted(set(map(abs, budgets))) if state.rules_version == RULES_VERSION else ()
+    compared = sorted(set(map(abs, budgets)))
     for record in filter(None, map(objects.usable, compared)):
         mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
         is_examined, work = object_id in batch.examines, 0
@@ -133,7 +130,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     if is_regular:
         pause_ns = min(max(values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
         state.compare_at_ns, state.paused_until_ns = None, state.time_ns + pause_ns
-    if is_regular and state.rules_version == RULES_VERSION and not state.quarantines.pending:
+    if is_regular and not state.quarantines.pending:
         rest = state.time_ns, state.wall_ns, state.last_token, state.next_session, state.n_parked
         states[0] = 0, sampler.digest((*rest, len(state.sessions), len(state.keys), len(objects)), 100)
     if states:
@@ -174,8 +171,6 @@ def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None
     for fault in own.other_replies(logged, state.objects) if own.digests.by_object != logged.by_object else ():
         state.other_replies.setdefault(fault.objects[0], fault)
         applied.other_replies += fault.objects
-        if state.rules_version <= RULES_0_3:  # Such a log has no digests that could show the state to be the same.
-            note_difference(state, fault.objects[0], logged.slot)
     for object_id, (budget, digest) in own.digests.states.items():
         theirs = logged.states.get(object_id)
         if theirs is None or theirs[0] != budget:

@@ -16,7 +16,7 @@ from typing import Any
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.protocol.callers import Owner
-from concoord_ray.protocol.commands import REFUSED, RULES_0_1, Call, CallKey, MethodFlag, Outcome
+from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag, Outcome
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
@@ -79,7 +79,7 @@ class IdempotentCalls:
         else:
             state.waiting_keys.add(WaitingKey(session.id, seq, command.object_id, command.method, key))
             return None
-        is_declined = is_undoable and answer.outcome is Outcome.RAISED and state.rules_version != RULES_0_1
+        is_declined = is_undoable and answer.outcome is Outcome.RAISED
         if answer.outcome is not REFUSED and not is_declined:
             self._store(command, key, answer)
         return answer
@@ -93,7 +93,7 @@ class IdempotentCalls:
         state = self._calls.state
         group = state.objects.group(command.object_id)
         is_release = flags & MethodFlag.GIVES_BACK and not flags & MethodFlag.BY_RECEIPT
-        if not is_release or group is None or state.rules_version == RULES_0_1:
+        if not is_release or group is None:
             return False
         scope = Owner(session.id, command.owner).scope
         if group.frozen is not None:
@@ -129,7 +129,7 @@ class IdempotentCalls:
             self._calls.keep(session, other.seq, self._answer_again(used, other, other.key))
 
     def _answer_again(self, used: UsedKey, command: Call | WaitingKey, key: CallKey) -> Answer:
-        if used.method != command.method or used.fingerprint not in (key.fingerprint, key.former, key.second_former):
+        if used.method != command.method or used.fingerprint != key.fingerprint:
             other = "with other arguments" if used.method == command.method else f"and not of {command.method}"
             text = (
                 f"The idempotency key {key.text!r} was used on this object for a call of {used.method}, {other}. This "

@@ -12,7 +12,6 @@ object goes eight rounds after that. It goes between two slots, so each call fin
 from __future__ import annotations
 
 from concoord_ray.config import Config
-from concoord_ray.protocol.commands import RULES_0_3
 from concoord_ray.protocol.families import FamilyKey
 from concoord_ray.runtime.context import Waiter
 from concoord_ray.runtime.guards import has_run
@@ -110,7 +109,6 @@ class IdleKeys:
         state = self._calls.state
         record = state.objects.usable(object_id)
         rounds = None if record is None else state.rounds.get(record.info.family)
-        is_pinned = object_id in state.objects.pinned and state.rules_version <= RULES_0_3
-        if rounds is None or is_pinned or state.keys.has_any(object_id):
+        if rounds is None or state.keys.has_any(object_id):
             return False
         return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS

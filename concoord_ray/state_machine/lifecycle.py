@@ -20,8 +20,6 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.callers import Creator, cluster_of
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import (
-    RULES_0_1,
-    RULES_0_3,
     THE_UPGRADE,
     Construct,
     Create,
@@ -86,7 +84,7 @@ class Lifecycle:
         creation = state.objects.creation_again(command)
         if isinstance(creation, Answer):
             return self._calls.note_error(command.object_id, "__init__", creation)
-        if state.rules_version > RULES_0_1 and (held := self._if_held(command.object_id, "Wait for its release")):
+        if held := self._if_held(command.object_id, "Wait for its release"):
             return held
         mark(command.object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
         answer = self._create(session, seq, creation)
@@ -120,8 +118,7 @@ class Lifecycle:
         for each in records if command.about.class_id in self._calls.state.by_state else records[:_COMPARED_KEYS]:
             note_run(self._calls.state, each.info.object_id, "migrate")
         answer = value(self._calls.state.objects.info(command.object_id))
-        if self._calls.rules_version > RULES_0_3:
-            self.drop_as_new(each.info.object_id for each in records)
+        self.drop_as_new(each.info.object_id for each in records)
         return answer
 
     def reinstate(self, command: Reinstate) -> Answer:
@@ -292,7 +289,7 @@ class Lifecycle:
 
     def too_long(self, what: str, text: str) -> Answer | None:
         """Return a refusal if a name or key is too long for a new object, else None."""
-        if len(text) <= LONGEST_NAME or self._calls.rules_version <= RULES_0_3:
+        if len(text) <= LONGEST_NAME:
             return None
         why = f"The {what} {text[:40]!r}... has {len(text):,} characters, and at most {LONGEST_NAME:,} are allowed."
         return refuse(ConfigurationError(f"{why} Use a hash of it, such as its SHA-256."))
@@ -398,10 +395,10 @@ class Lifecycle:
         sessions = () if state.n_parked_in.keys().isdisjoint(object_ids) else state.sessions.values()
         waiters = [w for session in sessions for w in session.parked.values() if w.object_id in object_ids]
         for record in filter(None, map(state.objects.usable, sorted(object_ids))):
-            if state.rules_version > RULES_0_1 and issubclass(type(record.instance), Primitive):
+            if issubclass(type(record.instance), Primitive):
                 waiters += filter(self._calls.waits, chain.from_iterable(record.instance._wait_queues()))
                 watchers = vars(record.instance).get("_watchers")  # The calls of ``lost``.
-                if state.rules_version > RULES_0_3 and type(watchers) is WaitQueue:
+                if type(watchers) is WaitQueue:
                     waiters += filter(self._calls.waits, watchers)
         return list(dict.fromkeys(waiters))
 

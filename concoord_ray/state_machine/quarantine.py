@@ -31,8 +31,6 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
-    RULES_0_2,
-    RULES_0_3,
     Batch,
     Call,
     Command,
@@ -421,8 +419,6 @@ class Quarantines:
                 raise _cannot(command.object_id, FaultKind.REPLAY, "unpickling", why)
         if rest and (error := self._objects.upgrade(self._calls.own_context(), rest, command)) is not None:
             return error
-        if self._calls.rules_version <= RULES_0_3:  # An upgrade counted as a call of each key.
-            self._calls.touched.update(dict.fromkeys(by_id))
         self._thaw(command.object_id, quarantined)
         for case in frozen:
             spoilt = None if case.component in by_id else self._objects.record(case.component)
@@ -517,8 +513,7 @@ class Quarantines:
         """Yield an incident's fault records, except as far as they keep the calls of ``component`` from running."""
         for fault in self._state.incidents[key].fault_records:
             # A replica that could not roll back to the first fault record may have added another, which ends later.
-            is_added = fault.answered_below > key and self._calls.rules_version > RULES_0_2
-            if not fault.keeps_calls or (fault.answered_below != key and not is_added):
+            if not fault.keeps_calls or fault.answered_below < key:
                 yield fault
             elif others := tuple(each for each in fault.objects if each not in component):
                 yield replace(fault, objects=others)

@@ -19,7 +19,7 @@ import msgspec
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import RULES_0_1, Batch, FaultRecord, HandleRef, Outcome
+from concoord_ray.protocol.commands import Batch, FaultRecord, HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Waiter
 from concoord_ray.state_machine.tables.by_state import ByState
@@ -89,9 +89,7 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
     stop_sign: bytes = b""
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
-    #: The highest ``Batch.rules_version`` so far.
-    rules_version: int = msgspec.field(default=RULES_0_1, name="edition")
-    #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless release 0.1.0 has executed slots of this state.
+    #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless the state dates from release 0.1.0.
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
@@ -206,7 +204,7 @@ class ReplicatedState(_PlainState, kw_only=True):
         if passed_ns > 0:
             self.time_ns = batch.stamp_ns
         # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
-        if wall_passed_ns > 0 or (wall_passed_ns < -SKEW_NS and self.rules_version != RULES_0_1):
+        if wall_passed_ns > 0 or wall_passed_ns < -SKEW_NS:
             self.wall_ns = batch.wall_ns
         if passed_ns > 0 and wall_passed_ns > 0:
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)

@@ -37,7 +37,6 @@ from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     LARGE_BYTES,
     NO_SLOT_AFTER,
-    RULES_0_1,
     RULES_VERSION,
     Acknowledge,
     Batch,
@@ -210,6 +209,8 @@ class StateMachine:
         state, marker = calls.state, calls.marker
         if slot != state.next_slot:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
+        if batch.rules_version != RULES_VERSION:
+            raise Diverged(f"slot {slot} was written by another release of concoord_ray, which alone can execute it.")
         marker.slot, marker.entry, marker.session = slot, BEFORE_ENTRIES, 0
         calls.draws, self._crowded = {}, batch.crowded
         first_reply = len(calls.applied.replies)
@@ -249,19 +250,11 @@ class StateMachine:
             self.copies.end_slot(batch, plan, first_reply)
 
     def _read_header(self, slot: int, batch: Batch) -> None:
-        """Take over the leader's fencing token, rules, entropy and clocks."""
+        """Take over the leader's fencing token, entropy and clocks."""
         state = self.calls.state
         if batch.last_token > state.last_token:
             # A new generation, or a fault record has skipped calls that drew tokens.
             state.last_token = batch.last_token
-        if batch.rules_version > state.rules_version:
-            if batch.rules_version > RULES_VERSION:
-                raise Diverged(f"slot {slot} was written by a later release of concoord_ray: install that release.")
-            if state.rules_version == RULES_0_1:
-                state.expiry_offset_ns = state.wall_ns - state.time_ns
-            state.rules_version, state.lead_ns, state.group_leads_ns = batch.rules_version, 0, {}
-            # Replicas may have restored different snapshots of a release that digests otherwise.
-            state.ran, state.compare_at_ns = {}, None
         if batch.entropy:
             state.entropy = batch.entropy
         if batch.wall_ns:  # No-ops and stop-signs have no stamp.

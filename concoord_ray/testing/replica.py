@@ -12,7 +12,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.commands import ENTROPY_BYTES, RULES_VERSION, Acknowledge, Batch, Entry
+from concoord_ray.protocol.commands import ENTROPY_BYTES, Acknowledge, Batch, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
@@ -103,9 +103,7 @@ class InProcessReplica:
         with self._executing():
             wall_ns, entropy = self.began_ns + self.time_ns, secrets.token_bytes(ENTROPY_BYTES)
             slot = self.machine.next_slot
-            batch = Batch(
-                self.time_ns, wall_ns, entries, b"", self._crowded, slot, rules_version=RULES_VERSION, entropy=entropy
-            )
+            batch = Batch(self.time_ns, wall_ns, entries, b"", self._crowded, slot, entropy=entropy)
             try:
                 self.machine.apply_batch(slot, batch)
                 self.machine.state.unchecked.clear()  # No slot is ever executed again.

@@ -34,8 +34,6 @@ from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import (
     ENTROPY_BYTES,
-    RULES_0_1,
-    RULES_VERSION,
     Batch,
     Entry,
     FaultRecord,
@@ -60,21 +58,17 @@ def new_machine() -> StateMachine:
 class SandboxedLog(Log):
     """Executes in the sandbox. The second state machine is restored from a snapshot of the first before every slot."""
 
-    def __init__(self, secret: str = "a", rules_version: int = RULES_VERSION) -> None:
+    def __init__(self, secret: str = "a") -> None:
         super().__init__()
         self.machines = [new_machine(), new_machine()]
         self.batches: list[Batch] = []
-        self._secret, self._rules_version = secret, rules_version
+        self._secret = secret
 
     def decide(self, *entries: Entry, fault_records: Sequence[FaultRecord] = ()) -> list[Reply]:
         slot = len(self.batches)
-        entropy = hashlib.sha256(f"{self._secret}{slot}".encode()).digest() if self._rules_version > RULES_0_1 else b""
-        rules: dict[str, Any] = {
-            "fault_records": tuple(fault_records),
-            "rules_version": self._rules_version,
-            "entropy": entropy,
-        }
-        self.batches.append(Batch(self.time_ns, BEGAN_NS + self.time_ns, entries, **rules))
+        entropy = hashlib.sha256(f"{self._secret}{slot}".encode()).digest()
+        wall_ns = BEGAN_NS + self.time_ns
+        self.batches.append(Batch(self.time_ns, wall_ns, entries, fault_records=tuple(fault_records), entropy=entropy))
         with SANDBOX:
             snapshot = bytes(self.machines[0].snapshot())
             assert b"concoord_ray.executor" not in snapshot
@@ -98,9 +92,9 @@ class Runner:
         return function()
 
 
-def runner(secret: str = "a", rules_version: int = RULES_VERSION) -> Callable[[Callable[[], Any]], Any]:
+def runner(secret: str = "a") -> Callable[[Callable[[], Any]], Any]:
     """Return a function that runs its argument in a method, on two replicas that must agree."""
-    client = SandboxedLog(secret, rules_version).open()
+    client = SandboxedLog(secret).open()
     object_id = client.create(Runner)
     return lambda function: client.call(object_id, "run", function)
 
@@ -323,7 +317,7 @@ def test_the_clocks_of_a_replica_do_not_reach_a_snapshot_an_upgrade_or_a_compari
     assert client.call(expiring, "left") == pytest.approx([500, 500], abs=1e-5)
     with SANDBOX:
         for machine in log.machines:
-            machine.apply_batch(machine.next_slot, Batch(0, 0, (), rules_version=RULES_VERSION, compares=True))
+            machine.apply_batch(machine.next_slot, Batch(0, 0, (), compares=True))
     first, second = (machine.take_applied().digests for machine in log.machines)
     assert first == second
     assert expiring in first[0].states
@@ -392,16 +386,6 @@ def test_a_fault_record_on_one_object_shifts_no_values(*, keeps_calls: bool) -> 
     assert client.call(blamed, "all") == (answered[0] if keeps_calls else answered[0][:1])
 
 
-def test_a_log_of_the_first_rules_is_replayed_without_the_sandbox() -> None:
-    run = runner(rules_version=RULES_0_1)
-    assert run(lambda: concoord.random().random()) == random.Random(f"here/2/{1 + (1 << 32)}").random()
-    assert run(lambda: time.time() > concoord.now() + 1e6)
-    state = random.getstate()
-    run(lambda: random.seed(1))
-    assert random.random() == random.Random(1).random()
-    random.setstate(state)
-
-
 LIBRARY = """
 import functools, os, random, time, uuid
 import numpy as np
@@ -434,12 +418,12 @@ FIRST_IMPORT = """
 import importlib, sys
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import RULES_VERSION, Batch
+from concoord_ray.protocol.commands import Batch
 from tests.state_machine.log import Log
 
 class Sandboxed(Log):
     def decide(self, *entries):
-        batch = Batch(1, 1, entries, rules_version=RULES_VERSION, entropy=bytes(32))
+        batch = Batch(1, 1, entries, entropy=bytes(32))
         for machine in self.machines:
             machine.apply_batch(machine.next_slot, batch)
         first, second = (machine.take_applied().replies for machine in self.machines)

@@ -72,12 +72,3 @@ class Visit:
     def greet(self) -> tuple[str, int]:
         seen().append(now())
         return f"{self.greeting} {key()}", len(set(seen()))
-
-
-class Dice:
-    def __init__(self) -> None:
-        self.rolls: list[int] = []
-
-    def roll(self) -> int:
-        self.rolls.append(hash("differs in each process"))
-        return self.rolls[-1]

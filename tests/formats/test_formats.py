@@ -1,45 +1,28 @@
-"""Every release reads the golden files of all formats, and those of another Python as soon as it has the classes."""
+"""A release reads the last one's snapshots, and those of another Python as soon as it has the classes."""
 
 from __future__ import annotations
 
 import json
-import random
 import re
-import secrets
-import shutil
 import sys
-import uuid
-import zlib
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import Successor
-from concoord_ray.config import Config
-from concoord_ray.disk import files
-from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.files import read_file
-from concoord_ray.disk.log_files import read_saved
-from concoord_ray.paxos.messages import Accepted
 from concoord_ray.pickling.values import decode
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.commands import CloseSession, Ended, Lookup
-from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.commands import NOOP, CloseSession, Ended, Lookup
 from concoord_ray.protocol.families import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
-from concoord_ray.protocol.state_copies import CopyChain, CopyPlan
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.object_table import refuse
-from tests.disk.pieces import VIEW, opened
-from tests.executor.test_sandbox import runner
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
 from tests.state_machine.log import Client, calling, error, result
@@ -49,7 +32,6 @@ from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
-ZIPPED = [path for path in BACKUPS if path.with_suffix(".zip").exists()]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -63,21 +45,13 @@ def restore(executor: StateMachine, data: bytes) -> None:
         quarantine_modes.freeze(executor.calls, object_id, FROZEN)
 
 
-def batches_of(path: Path) -> list[bytes]:
-    return msgspec.msgpack.decode(zlib.decompress(path.with_suffix(".log").read_bytes()), type=list[bytes])
-
-
-def resumed(path: Path, *, from_backup: bool, replays: bool) -> tuple[Client, dict[str | None, int]]:
+def resumed(path: Path) -> tuple[Client, dict[str | None, int]]:
     """Return the session that holds everything, and the objects. The second executor has the present format."""
     log = RestoredLog()
     executor = log.machines[0]
-    if from_backup:
-        restore(executor, read_file(path)[1])
-    batches = batches_of(path)
-    for batch in batches[executor.next_slot :] if replays else ():
-        executor.apply(executor.next_slot, batch)
+    restore(executor, read_file(path)[1])
     executor.take_applied()
-    log.batches = batches[: executor.next_slot]
+    log.batches = [NOOP] * executor.next_slot
     log.restore()
     holder = Client(log, 1)
     holder.seq = 1000
@@ -100,17 +74,15 @@ def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     assert (granted, delivery.item, delivery.attempt) == ([True] * 6, "task", 2)
     another = log.open()
     assert another.call(ids["tasks"], "qsize") == 1
-    if "users" in ids:
-        check_additions_of_format_2(another, ids)
-    if "shard" in ids:
-        assert [each.shards[1] for each in log.machines[1].objects.named() if each.name == "shard"] == [("there", 9)]
-        assert result(another.ask(of_key(ids["shard"], 17, "locked"))) is True
-        assert 380 < another.call(ids["in debt"], "retry_after") < 400
-        assert [each.item for each in another.call(ids["put off"], "dead_letters")] == ["reject"]
-        assert another.call(ids["put off"], "stats").delayed == 1
+    check_families_and_queues(another, ids)
+    assert [each.shards[1] for each in log.machines[1].objects.named() if each.name == "shard"] == [("there", 9)]
+    assert result(another.ask(of_key(ids["shard"], 17, "locked"))) is True
+    assert 380 < another.call(ids["in debt"], "retry_after") < 400
+    assert [each.item for each in another.call(ids["put off"], "dead_letters")] == ["reject"]
+    assert another.call(ids["put off"], "stats").delayed == 1
 
 
-def check_additions_of_format_2(another: Client, ids: dict[str | None, int]) -> None:
+def check_families_and_queues(another: Client, ids: dict[str | None, int]) -> None:
     writer = Client(another.log, 4)
     writer.seq = 1000
     assert [result(another.ask(of_key(ids["users"], key, "acquire", False))) for key in (17, 18)] == [False, True]
@@ -127,14 +99,15 @@ def check_additions_of_format_2(another: Client, ids: dict[str | None, int]) -> 
 
 
 @pytest.mark.parametrize("python", ["310", "311", "312", "314"])
-def test_every_format_has_golden_files_of_the_pythons_that_are_tested(python: str) -> None:
-    assert {f"format{each + 1}-python{python}" for each in range(STATE_FORMAT)} <= {path.stem for path in BACKUPS}
+def test_the_last_release_has_golden_files_of_the_pythons_that_are_tested(python: str) -> None:
+    assert f"format{STATE_FORMAT - 1}-python{python}" in {path.stem for path in BACKUPS}
 
 
 @each_of(OURS)
-@pytest.mark.parametrize("from_backup", [False, True])
-def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
-    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+def test_snapshots_are_read(path: Path) -> None:
+    holder, ids = resumed(path)
+    holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
+    holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
     assert holder.call(ids["boss"], "has", 0) is True
     assert [holder.call(ids["keys"], "get", app.Key(n)) for n in (1, 2)] == [app.State.DONE, app.State.RUN]
@@ -144,20 +117,18 @@ def test_snapshots_and_logs_are_read(path: Path, from_backup: bool) -> None:
     check_shipped_objects(holder, ids)
 
 
-@each_of([path for path in OURS if path.name >= "format3"])
-@pytest.mark.parametrize("from_backup", [False, True])
-def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path, from_backup: bool) -> None:
-    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+@each_of(OURS)
+def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path) -> None:
+    holder, ids = resumed(path)
     assert result(holder.ask(of_key(ids["visits"], 17, "greet"))) == ("welcome 17", 3)
     for _ in range(20):
         holder.log.pass_time(60)
     assert holder.call(ids["visits"], CONTAINS, 17) is False
 
 
-@each_of([path for path in OURS if path.name >= "format4"])
-@pytest.mark.parametrize("from_backup", [False, True])
-def test_ephemeral_items_and_short_lived_names_end(path: Path, from_backup: bool) -> None:
-    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+@each_of(OURS)
+def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
+    holder, ids = resumed(path)
     writer = Client(holder.log, 6)
     writer.seq = 1000
     writer.send(CloseSession())
@@ -168,23 +139,9 @@ def test_ephemeral_items_and_short_lived_names_end(path: Path, from_backup: bool
     assert holder.log.machines[1].objects.find("nightly") is None
 
 
-@each_of([path for path in OURS if path.name >= "format4"])
-def test_a_replay_takes_the_state_from_the_log(path: Path) -> None:
-    machine, chain, batches = StateMachine("here"), CopyChain(), list(map(decode_batch, batches_of(path)))
-    for slot, batch in enumerate(batches):
-        chain.add(slot, batch)
-    plan = CopyPlan(list(chain.after(b"", len(batches))), len(batches))
-    for slot, batch in enumerate(batches):
-        machine.apply_batch(slot, batch, plan=plan)
-    told = result(machine.take_applied().replies[-1])
-    (dice,) = (instance for info, instance in machine.objects.instances() if info.name == "dice")
-    assert dice.rolls == [told] != [hash("differs in each process")]
-
-
 @each_of(OURS)
-@pytest.mark.parametrize("from_backup", [False, True])
-def test_shipped_objects_get_the_methods_of_this_release(path: Path, from_backup: bool) -> None:
-    holder, ids = resumed(path, from_backup=from_backup, replays=True)
+def test_shipped_objects_get_the_methods_of_this_release(path: Path) -> None:
+    holder, ids = resumed(path)
     for machine in holder.log.machines:
         for info in (each for each in machine.objects.named() if each.class_name in objects.PLAIN):
             cls = objects.PLAIN[info.class_name]
@@ -193,57 +150,9 @@ def test_shipped_objects_get_the_methods_of_this_release(path: Path, from_backup
     assert holder.call(ids["timed"], "extend", 60) is True
 
 
-@each_of(ZIPPED)
-def test_archives_and_data_directories_are_read(path: Path, tmp_path: Path) -> None:
-    """Each yields the snapshot and the slots that the other tests execute."""
-    shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
-    header, snapshot = read_file(path)
-    values = tuple(batches_of(path)[header.slot :])
-    assert values
-
-    chain = Chain(f"file://{tmp_path}/archive", "default")
-    last = chain.end().manifest
-    assert (last.owner.generation, last.owner.config.session_ttl_s, chain.read(1).members[0].port) == (7, 20, 14000)
-    if path.name.startswith("format1-"):
-        assert (last.age_s, last.stretches, last.founder, last.successor) == (0, (), "", None)
-    else:
-        assert (last.age_s, last.stretches[-1].end_ns, last.founder) == (60, last.as_of_ns, "run")
-        assert (last.owner.secret_id, last.successor) == ("secret", Successor("next", "guest", chain.read(1).members))
-    for saved in (chain.state(last), read_saved(tmp_path / "replica-0")):
-        assert saved is not None
-        assert (saved.snapshot, saved.values, saved.python) == (snapshot, values, header.python)
-
-    votes = read_votes(tmp_path / "acceptor-0")
-    assert votes is not None
-    assert votes.metadata is not None
-    assert (votes.joined, votes.dropped_below, votes.metadata.generation) == ((VIEW,), header.slot, 7)
-    assert msgspec.msgpack.decode(votes.metadata.config, type=Config).session_ttl_s == 20
-    with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
-        assert tuple(each.pvalue.value for each in storage.load() if isinstance(each, Accepted)) == values
-
-
-@each_of([path for path in ZIPPED if path.name.startswith("format1-")])
-def test_the_first_release_refuses_an_acceptor_that_this_one_has_opened(
-    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It would execute the new votes by its own rules."""
-    shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
-    with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
-        assert storage.metadata is not None
-    monkeypatch.setattr(files, "FILE_FORMAT", 1)
-    with pytest.raises(files.OtherFormat):
-        read_votes(tmp_path / "acceptor-0")
-
-
-def test_a_replay_draws_what_the_second_rules_has_drawn() -> None:
-    """A log has only the leader's entropy, so other values need another rules version."""
-    drawn = runner()(lambda: [uuid.uuid4().hex, secrets.token_hex(4), random.random(), concoord.random().random()])
-    assert drawn == ["a272300b8bee48a9948fad582146ea54", "525722a0", 0.022651123834819376, 0.924986873918987]
-
-
 @each_of(BACKUPS)
 def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
-    check_shipped_objects(*resumed(path, from_backup=True, replays=False))
+    check_shipped_objects(*resumed(path))
 
 
 @each_of([path for path in BACKUPS if path not in OURS])
@@ -262,9 +171,8 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear()).check() == [[1], 1, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
-        if path.name >= "format3":
-            visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
-            assert visits[17].greet()[0] == "welcome 17"
+        visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
+        assert visits[17].greet()[0] == "welcome 17"
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)

@@ -1,7 +1,7 @@
 """Write golden files of the present format: ``python -m tests.formats.write``, under Python 3.10, 3.11, 3.12 and 3.14.
 
-A ``.log`` has all slots of a small history, and a ``.backup`` the state in the middle of it. A ``.zip`` has the same
-history as an archive, a replica's directory and an acceptor's directory. Files are never replaced.
+A ``.backup`` has the state after a small history. A ``.zip`` has that state and a log of later calls, as a crash leaves
+them in an archive, a replica's directory and an acceptor's directory. Files are never replaced.
 ``attributes.json`` gets the present attributes of each tag and version.
 """
 
@@ -15,7 +15,6 @@ import os
 import shutil
 import sys
 import tempfile
-import zlib
 from fractions import Fraction
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -42,20 +41,16 @@ from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import (
-    RULES_VERSION,
-    Batch,
     Call,
     CloseSession,
     Create,
     Delete,
     LinkShards,
     ObjectInfo,
-    encode_message,
 )
 from concoord_ray.protocol.families import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
-from concoord_ray.protocol.state_copies import CopyPlan
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
 from tests.state_machine.log import Client, Handle, calling, result
@@ -195,18 +190,6 @@ def _use_format_4(client: Client) -> None:
     client.ask(msgspec.structs.replace(_creation("nightly", concoord.Set), ends_with="a process"))
 
 
-def _call_by_state(log: RestoredLog) -> None:
-    """Append the slots of an object that is replicated by state: its creation and a call, and then their copy."""
-    client, slot, machine = log.open(), len(log.batches), log.machines[0]
-    create = msgspec.structs.replace(_creation("dice", app.Dice), by_state=True)
-    entries = client.entry(create), client.entry(calling(machine.objects.next_id, "roll"))
-    calls = Batch(log.time_ns, log.time_ns, entries, rules_version=RULES_VERSION)
-    machine.apply_batch(slot, calls, plan=CopyPlan())
-    copy = machine.take_applied().copy
-    assert copy is not None
-    log.batches += map(encode_message, (calls, msgspec.structs.replace(calls, entries=(), copies=(copy,))))
-
-
 def attributes_by_tag() -> dict[str, str]:
     executor = first_half()[0].log.machines[0]
     todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
@@ -272,8 +255,6 @@ def main() -> None:
     write_file(backup, snapshot, ensemble="here", slot=len(log.batches))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
-    _call_by_state(log)
-    backup.with_suffix(".log").write_bytes(zlib.compress(encode_message(log.batches)))
     with tempfile.TemporaryDirectory() as folder:
         write_directories(Path(folder), snapshot, log.batches)
         shutil.make_archive(str(backup.with_suffix("")), "zip", folder)

@@ -9,12 +9,11 @@ from msgspec.structs import replace
 
 from concoord_ray import Change, IdempotencyError
 from concoord_ray.objects import Map, Set, values
-from concoord_ray.protocol.commands import RULES_0_3, Batch, CallKey, CloseSession, Entry, OpenSession, encode_message
+from concoord_ray.protocol.commands import CallKey, CloseSession
 from concoord_ray.runtime.methods import readonly, when
 from concoord_ray.runtime.timer import call_later
-from concoord_ray.state_machine.state_machine import StateMachine
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle, Log, calling, creation, error
+from tests.state_machine.log import Handle, Log, calling, error
 from tests.state_machine.test_families import ask, family, names
 
 
@@ -155,12 +154,3 @@ class Checked(values.Map[str, int]):
 
 def test_a_subclass_need_not_know_the_keyword() -> None:
     assert Story(Checked, {"a": 1}).read("size") == 1
-
-
-@pytest.mark.parametrize("call", [("set", "k", 1, "ephemeral"), ("changes", 0, "key"), ("version", "prefix")])
-def test_a_log_of_the_last_release_replays_its_refusal_of_the_new_keywords(call: tuple[Any, ...]) -> None:
-    client, machine = Log().open(), StateMachine("here")
-    opening = Entry(0, 1, (), encode_message(OpenSession(10**9, "a test")))
-    entries = opening, client.entry(creation(Map)), client.entry(calling(1, *call[:-1], **{call[-1]: "x"}))
-    machine.apply_batch(0, Batch(1, 1, entries, rules_version=RULES_0_3))
-    assert "unexpected keyword" in str(error(machine.take_applied().replies[-1]))

@@ -7,14 +7,12 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from msgspec.structs import replace
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
-from concoord_ray.protocol.callers import BlockId
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_0_3, RULES_VERSION
-from tests.objects.calls import RestoredStory, Story, outcome
-from tests.state_machine.log import Handle, calling
+from concoord_ray.protocol.callers import NO_JOB, BlockId
+from tests.objects.calls import RestoredStory, Story
+from tests.state_machine.log import Handle
 
 EXCLUSIVE = pytest.mark.parametrize(
     ("cls", "acquire", "release"),
@@ -52,7 +50,7 @@ def test_a_hung_holder_loses_its_grant_and_cannot_extend_or_release_its_successo
     assert holders(story) == ["next"], "the time counts from the grant"
     story.does(successor, "lost")
     assert story.does(successor, release) == {successor: None, f"{successor}.lost": False}
-    assert story.does("hung", "lost") == {"hung.lost": RuntimeError}
+    assert story.does("hung", "lost") == {"hung.lost": GrantLost}
     assert is_clean(story)
 
 
@@ -87,7 +85,7 @@ def test_lost_tells_of_the_end_of_a_ray_task(cls: type, acquire: str, release: s
     story = Story(cls)
     story.does("w:1@task", acquire)
     story.does("w:1@task", "lost")
-    assert story.does("w:1@another", "lost") == {"w:1@another.lost": RuntimeError}
+    assert story.does("w:1@another", "lost") == {"w:1@another.lost": GrantLost}
     assert story.end("w", task="task") == {"w:1@task.lost": True}
 
 
@@ -109,19 +107,18 @@ def test_a_late_release_by_another_thread_of_the_holder_frees_nothing(cls: type)
     assert (story.does("a:2", "release"), holders(story)) == ({"a:2": GrantLost}, ["main"])
 
 
-GRANTS = {"outer": ("a:1", BlockId("1", 1)), "inner": ("a:1", BlockId("1", 2)), "other": ("a:2", None)}
-#: A call's caller, block and name, and the ``GRANTS`` that it means.
+OUTER = BlockId("1", 1, job=5, is_named=True)
+INNER = BlockId("1", 2, job=5, is_named=True)
+GRANTS = {"outer": ("a:1", OUTER), "inner": ("a:1", INNER), "other": ("a:2", None)}
+#: A call's caller, block and name, and the one of the ``GRANTS`` that it means.
 MEANT: list[Any] = [
-    ("a:1", None, None, ["outer", "inner"]),
-    ("a:2", None, None, ["other"]),
-    ("a:1", BlockId("1", 1), None, ["outer"]),
-    ("a:1", BlockId("1", 2), None, ["inner"]),
-    ("a:2", BlockId("1", 1), None, ["outer"]),
-    ("a:3", BlockId("1", 3), None, ["inner"]),
-    ("a:3", BlockId("2", 1), None, ["other"]),
-    ("a:2", BlockId("1", 2, is_open=False), None, ["other"]),
-    ("a:1", None, "inner", ["inner"]),
-    ("b:1", None, "inner", ["inner"]),
+    ("a:2", None, None, "other"),
+    ("a:1", OUTER, None, "outer"),
+    ("a:1", INNER, None, "inner"),
+    ("a:2", OUTER, None, "outer"),
+    ("a:2", BlockId("1", 2, is_open=False, job=NO_JOB), None, "other"),
+    ("a:1", None, "inner", "inner"),
+    ("b:1", None, "inner", "inner"),
 ]
 
 
@@ -141,39 +138,37 @@ def names(story: Story) -> list[str]:
 
 
 @pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
-def test_an_extension_renews_only_the_grants_that_it_means(who: str, block: Any, name: Any, meant: Any) -> None:
+def test_an_extension_renews_only_the_grant_that_it_means(who: str, block: Any, name: Any, meant: Any) -> None:
     story = granted()
     assert story.does(who, "extend", 60, within=block, name=name) == {who: True}
     story.passes(5)
-    assert names(story) == meant
+    assert names(story) == [meant]
 
 
 @pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
-def test_a_release_frees_the_oldest_grant_that_it_means(who: str, block: Any, name: Any, meant: Any) -> None:
+def test_a_release_frees_only_the_grant_that_it_means(who: str, block: Any, name: Any, meant: Any) -> None:
     for story in (granted(), granted(None, has_expired=False)):
         assert story.does(who, "release", within=block, name=name) == {who: None}
-        assert names(story) == [each for each in GRANTS if each != meant[0]]
+        assert names(story) == [each for each in GRANTS if each != meant]
 
 
 @pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
 @pytest.mark.parametrize("order", [("other", "inner", "outer"), ("outer", "inner", "other")])
-def test_lost_waits_until_one_grant_that_it_means_has_expired_or_all_are_released(
+def test_lost_waits_until_the_grant_that_it_means_has_ended(
     who: str, block: Any, name: Any, meant: Any, order: Any
 ) -> None:
-    expiring, releasing, ends = granted(), granted(), [each for each in order if each in meant]
+    expiring, releasing = granted(), granted()
     assert [each.does(who, "lost", within=block, name=name) for each in (expiring, releasing)] == [{}, {}]
     for each in order:
         expiring.does("x", "extend", 1, name=each)
-        assert expiring.waits_for(1).get(f"{who}.lost") is (True if each == ends[0] else None)
-        assert releasing.does("x", "release", name=each).get(f"{who}.lost") is (False if each == ends[-1] else None)
+        assert expiring.waits_for(1).get(f"{who}.lost") is (True if each == meant else None)
+        assert releasing.does("x", "release", name=each).get(f"{who}.lost") is (False if each == meant else None)
 
 
 @pytest.mark.parametrize(
     ("block", "name", "told"),
     [
-        (None, None, [RuntimeError, RuntimeError, RuntimeError]),
-        (BlockId("1", 2, is_open=False), None, [RuntimeError, GrantLost, RuntimeError]),
-        (BlockId("1", 2, is_exact=True, is_open=False), None, [RuntimeError, GrantLost, GrantLost]),
+        (BlockId("1", 2, is_exact=True, is_open=False), None, [GrantLost, GrantLost, GrantLost]),
         (None, "unknown", [RuntimeError, GrantLost, GrantLost]),
         (None, "expired", [True, GrantLost, GrantLost]),
     ],
@@ -190,9 +185,9 @@ def test_without_a_ttl_any_thread_may_signal_but_a_name_releases_only_its_own_pe
     story = granted(None, has_expired=has_expired)
     assert story.does("a:1", "release", 2, name="inner") == {"a:1": RuntimeError}
     assert story.does("a:3", "release", within=BlockId("1", 2, is_open=False)) == {"a:3": None}
-    story.does("b", "acquire", name="other")
-    assert story.does("b", "release", name="other") == {"b": RuntimeError}
-    assert names(story) == ["inner", "other", "other"]
+    story.does("b", "acquire", name="inner")
+    assert story.does("b", "release", name="inner") == {"b": RuntimeError}
+    assert names(story) == ["outer", "inner", "inner"]
 
 
 @pytest.mark.parametrize("cls", [Lock, RLock])
@@ -261,26 +256,10 @@ def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str,
 
 
 @pytest.mark.parametrize(("cls", "args", "acquire"), [(Semaphore, (2,), "acquire"), (RWLock, (), "acquire_read")])
-@pytest.mark.parametrize(
-    ("rules_version", "renewer", "told", "left"),
-    [
-        (RULES_VERSION, "a:1", True, ["1"]),
-        (RULES_VERSION, "a:3", RuntimeError, []),
-        (RULES_0_2, "a:1", True, ["1"]),
-        (RULES_0_2, "a:3", True, ["1", "2"]),
-    ],
-)
-def test_an_extension_renews_no_grant_of_another_thread_except_in_an_older_log(
-    monkeypatch: pytest.MonkeyPatch,
-    cls: type,
-    args: Any,
-    acquire: str,
-    rules_version: int,
-    renewer: str,
-    told: Any,
-    left: Any,
+@pytest.mark.parametrize(("renewer", "told", "left"), [("a:1", True, ["1"]), ("a:3", RuntimeError, [])])
+def test_an_extension_renews_no_grant_of_another_thread(
+    cls: type, args: Any, acquire: str, renewer: str, told: Any, left: Any
 ) -> None:
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
     story = Story(cls, *args)
     story.does("a:1", acquire, ttl=1)
     story.does("a:2", acquire, ttl=1)
@@ -395,66 +374,3 @@ def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: l
             assert story.does(who, "acquire", False, n=n, ttl=ttl or None) == {who: n <= free}
             believed |= {who: (n, now + (ttl or len(steps)))} if n <= free else {}
         story.passes(1)
-
-
-@pytest.mark.parametrize(
-    ("rules_version", "knows_jobs", "told"),
-    [(RULES_VERSION, True, None), (RULES_VERSION, False, RuntimeError), (RULES_0_3, True, RuntimeError)],
-)
-def test_callers_and_logs_of_release_0_3_keep_their_rule(
-    monkeypatch: pytest.MonkeyPatch, rules_version: int, knows_jobs: bool, told: Any
-) -> None:
-    """That release has logged the calls of later callers with all their fields, and has read only its own."""
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
-    story = Story(Semaphore, 2)
-    for _ in range(2):
-        story.does("a:1", "acquire", ttl=5, within=BlockId("", 7, job=7 * knows_jobs))
-    assert story.does("a:1", "extend", 5, within=BlockId("", 7, job=7 * knows_jobs))["a:1"] is (
-        RuntimeError if told is None else True
-    )
-    release = replace(calling(story.object_id, "release", owner="2"), knows_jobs=knows_jobs)
-    assert outcome(story.session("a").ask(release)) is told
-
-
-def test_release_0_3_has_taken_the_job_of_a_later_caller_for_a_block(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_3)
-    story = Story(Semaphore, 2)
-    for job in (7, 8):
-        story.does("a", "acquire", name=str(job), within=BlockId("", job, job=job))
-    story.does("a", "release", within=BlockId("", 8, job=8))
-    assert names(story) == ["7"]
-
-
-def test_a_forced_release_in_a_log_of_the_first_rules_is_replayed_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_1)
-    story = Story(Lock)
-    story.call("a", "acquire")
-    story.call("b", "force_release")
-    story.call("b", "acquire")
-    assert (story.call("a", "release"), holders(story)) == (None, [])
-
-
-def test_a_log_of_the_second_rules_is_replayed_with_its_guesses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.2.0 gives these answers."""
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_2)
-    story = Story(Semaphore, 2)
-    story.does("a:1", "acquire", ttl=1)
-    story.does("a:2", "acquire")
-    assert story.does("a:2", "lost") == story.does("a:3", "lost") == {}
-    assert story.does("a:2", "release", name="new") == {"a:2": TypeError}
-    assert (story.does("a:2", "release"), holders(story)) == ({"a:2": None, "a:2.lost": False}, ["1"])
-    assert story.waits_for(1) == {"a:3.lost": True}
-    story.does("a:2", "acquire")
-    assert story.does("a:2", "release", 2) == {"a:2": GrantLost}
-    story.does("a:1", "acquire", ttl=1)
-    story.does("a:2", "acquire")
-    story.waits_for(1)
-    story.does("b", "acquire")
-    assert (story.does("a:1", "release"), story.does("a:3", "lost")) == ({"a:1": GrantLost}, {})
-    assert story.does("a:2", "release") == {"a:2": None, "a:3.lost": False}
-    for cls, acquire, of_others in ((Lock, "acquire", {}), (RWLock, "acquire_read", {"a:2@u.lost": RuntimeError})):
-        story = Story(cls)
-        story.does("a:1@t", acquire)
-        assert (story.does("a:1@t", "lost"), story.does("a:2@u", "lost")) == ({}, of_others)
-        assert story.does("b", "lost") == {"b.lost": RuntimeError}
-        assert story.does("a:2@t", "lost") == ({"a:2@t.lost": RuntimeError} if of_others else {})

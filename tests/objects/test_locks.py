@@ -45,9 +45,9 @@ def test_force_release_ends_the_grant_and_makes_its_token_stale(cls: type) -> No
 @LOCKS
 def test_lost_raises_if_the_caller_has_no_such_grant(cls: type) -> None:
     story = Story(cls)
-    assert story.does("a", "lost") == {"a.lost": RuntimeError}
+    assert story.does("a", "lost") == {"a.lost": GrantLost}
     token = story.does("a", "acquire_fenced")["a"]
-    assert story.does("b", "lost") == {"b.lost": RuntimeError}
+    assert story.does("b", "lost") == {"b.lost": GrantLost}
     assert story.does("b", "lost", token - 1) == {"b.lost": RuntimeError}
 
 

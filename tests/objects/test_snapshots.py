@@ -22,7 +22,6 @@ from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
-    RULES_VERSION,
     Batch,
     Cancel,
     CloseSession,
@@ -246,7 +245,7 @@ class RandomLog:
         self.batches.append(self._batch([]))
 
     def _batch(self, entries: list[Entry]) -> bytes:
-        return encode_message(Batch(self._time_ns, self._time_ns, tuple(entries), rules_version=RULES_VERSION))
+        return encode_message(Batch(self._time_ns, self._time_ns, tuple(entries)))
 
     def _open(self) -> Entry:
         self._opened += 1

@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 import ray
-from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
 from concoord_ray.objects import WorkQueue
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, CallKey
+from concoord_ray.protocol.commands import Batch
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle, calling, error, result
+from tests.state_machine.log import Handle, calling, result
 
 
 def brief(told: dict[str, Any]) -> dict[str, Any]:
@@ -186,13 +185,7 @@ def test_a_cancelled_put_removes_the_items_that_were_not_delivered() -> None:
     assert drain(story) == [("a", 2), ("b", 2)]
 
 
-@pytest.mark.parametrize("rules_version", [RULES_0_1, RULES_VERSION])
-def test_a_cancelled_put_leaves_the_items_of_the_puts_around_it(
-    monkeypatch: pytest.MonkeyPatch, rules_version: int
-) -> None:
-    monkeypatch.setattr(
-        "tests.state_machine.log.RULES_VERSION", rules_version
-    )  # In the first, the ids of all items are consecutive.
+def test_a_cancelled_put_leaves_the_items_of_the_puts_around_it() -> None:
     story = Story(WorkQueue)
     for who in ("before", "cancelled", "after"):
         story.does(who, "put_many", [who] * 2)
@@ -356,15 +349,6 @@ def test_a_delivery_in_a_snapshot_of_the_second_release_can_be_finished() -> Non
     assert (story.call("c", "state", item_id), story.call("c", "ack", delivery)) == ("in_flight", True)
 
 
-def test_a_log_of_the_second_rules_has_no_release_with_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_2)
-    story = Story(WorkQueue)
-    story.call("p", "put", "a")
-    delivery = story.call("c", "receive")
-    assert story.does("c", "release", delivery, 0) == story.does("c", "release", delivery, delay=5) == {"c": TypeError}
-    assert story.call("c", "release", delivery) is True
-
-
 def test_a_job_that_is_always_interrupted_holds_up_no_other_and_becomes_a_dead_letter() -> None:
     story = Story(WorkQueue, max_attempts=2, retry_delay=0)
     story.call("p", "put_many", ["hangs", "good"])
@@ -433,31 +417,10 @@ def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_anot
         later.restore(moving.moved_to(name))
         put = client.entry(calling(story.object_id, "put_many", range(100)))
         now_ns = story.log.time_ns
-        later.apply_batch(later.next_slot, Batch(now_ns, now_ns, (put,), last_token=token, rules_version=RULES_VERSION))
+        later.apply_batch(later.next_slot, Batch(now_ns, now_ns, (put,), last_token=token))
         ids += result(client.only(later.take_applied().replies))
     assert len(set(ids)) == len(ids)
     assert max(ids) < 2**53
-
-
-def test_a_log_of_the_first_rules_is_replayed_as_it_was_executed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.1.0 gives these answers."""
-    with monkeypatch.context() as patch:
-        patch.setattr("tests.state_machine.restored.RULES_VERSION", RULES_0_1)
-        story = RestoredStory(WorkQueue, maxsize=2)
-        client = story.session("p")
-        assert story.does("p", "put", "no", priority=1) == story.does("p", "receive", detach=True) == {"p": TypeError}
-        assert story.call("p", "put_many", "ab") is None
-        put = replace(calling(story.object_id, "put_nowait", "c"), key=CallKey("key", b""))
-        assert type(error(client.ask(put))) is queue.Full
-        story.call("c", "nack", story.call("c", "receive").receipt)
-        assert story.call("c", "receive_many", 2) == [Delivery("b", 2, 1, "2/2"), Delivery("a", 1, 2, "1/2")]
-        assert type(error(client.ask(put))) is queue.Full
-        assert story.call("c", "ack", "2/2") is True
-        story.end("c")
-        assert story.call("p", "put", "c") is None
-        assert story.does("waiting", "put", "d") == {}
-    assert brief(story.does("d", "receive")) == {"d": ("a", 3), "waiting": None}
-    assert drain(story) == [("c", 1), ("d", 1)]
 
 
 class Stage:

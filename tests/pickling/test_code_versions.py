@@ -17,7 +17,6 @@ import pytest
 from concoord_ray.pickling import values
 from concoord_ray.pickling.bytecode import bind
 from concoord_ray.pickling.code_versions import replicable, required_packages, version_of
-from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION
 from concoord_ray.runtime.methods import readonly
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, Log, calling, error, no_handles, refused, result
@@ -551,18 +550,13 @@ class Ledger:
         return size(value)
 
 
-@pytest.mark.parametrize(("rules_version", "expected"), [(RULES_VERSION, [1, 1, 2, 1]), (RULES_0_2, [1, 3, 6, 3])])
-def test_cached_methods_do_the_same_on_a_restored_replica(
-    rules_version: int, expected: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Release 0.2.0 has emptied the caches for each command, and so does the replay of its log."""
-    monkeypatch.setattr("tests.state_machine.restored.RULES_VERSION", rules_version)
+def test_cached_methods_do_the_same_on_a_restored_replica() -> None:
     log = RestoredLog()
     client = log.open()
     ledger = client.create(Ledger)
     answers = [client.call(ledger, "add", 1), client.call(ledger, "add", 2)]
     log.restore()
-    assert [*answers, client.call(ledger, "twice"), client.call(ledger, "count")] == expected
+    assert [*answers, client.call(ledger, "twice"), client.call(ledger, "count")] == [1, 1, 2, 1]
     assert client.call(ledger, "fibonacci", 90) == 2880067194370816120, "caches work within a command"
 
 

@@ -24,7 +24,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from concoord_ray.pickling.comparing import Sampler, fingerprints
+from concoord_ray.pickling import comparing
+from concoord_ray.pickling.comparing import Sampler
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.values import Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -32,7 +33,7 @@ from tests.pickling.test_digest import different
 
 
 def fingerprint(value: Any) -> bytes:
-    return fingerprints(value, lambda _: None)[0]
+    return comparing.fingerprint(value, lambda _: None)
 
 
 def sampled(value: Any, budget: int = 100_000, seed: int = 1) -> bytes:

@@ -20,7 +20,6 @@ import pandas as pd
 import pydantic
 import pytest
 
-from concoord_ray.pickling.comparing import fingerprints
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
 from concoord_ray.protocol.commands import ObjectInfo
 from tests.client.test_idempotency_keys import MAP, PAYMENT, Item, Payment, fingerprint, nested
@@ -126,14 +125,10 @@ def test_a_shared_part_is_hashed_once() -> None:
     assert fingerprint(nested(60, 1, width=2)) != fingerprint(nested(60, 2, width=2))
 
 
-def test_the_fingerprints_of_earlier_releases_are_those_that_they_have_stored() -> None:
+def test_a_fingerprint_is_the_one_that_the_last_release_has_stored() -> None:
     value = [dt.date(2020, 1, 2), Decimal("1.50"), np.arange(3.0), HTTPStatus.OK, math, int, ..., OrderedDict(a=1)]
-    stored = "c1233e721805142a7902e204e85e4651a7b5", "d15c380a721d72bc4f09650c8ffb9890"  # By 0.1.0 and 0.2.0.
-    if sys.version_info < (3, 11):
-        stored = stored[0], "a28bff2ddb27ea145fa81e65e5a61399"
-    assert fingerprints(value, lambda _: None)[1:] == tuple(map(bytes.fromhex, stored))
-    earlier = [fingerprints(each, lambda _: None)[1:] for each in (["plain"], Item("a"), Route())]
-    assert [list(map(bool, each)) for each in earlier] == [[False, False], [True, False], [True, True]]
+    stored = "501e5f838be6d9de7fd4b0245ba97d41" if sys.version_info < (3, 11) else "a141cc85c67df87ec6cac1841a508be3"
+    assert fingerprint(value).hex() == stored
 
 
 # The arguments of a constructor.

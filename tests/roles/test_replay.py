@@ -15,7 +15,6 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import (
-    RULES_VERSION,
     Batch,
     Entry,
     FaultRecord,
@@ -45,9 +44,7 @@ class RecordedLog(Log):
     def decide(self, *entries: Entry) -> list[Reply]:
         self.time_ns += SECOND_NS
         digests = tuple(self.applied.digests)
-        self.values.append(
-            encode_message(Batch(self.time_ns, self.time_ns, entries, rules_version=RULES_VERSION, digests=digests))
-        )
+        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries, digests=digests)))
         return super().decide(*entries)
 
     def saved(self) -> SavedState:

@@ -12,7 +12,6 @@ from concoord_ray.pickling import values
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
 from concoord_ray.protocol.commands import (
-    RULES_VERSION,
     About,
     Batch,
     Call,
@@ -96,9 +95,7 @@ class Log:
         """Decide one slot, and return its replies."""
         crowded, digests = self.applied.crowded, tuple(self.applied.digests)
         now_ns = self.time_ns
-        batch = encode_message(
-            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, rules_version=RULES_VERSION, digests=digests)
-        )
+        batch = encode_message(Batch(now_ns, now_ns, entries, b"", crowded, self._slot, digests=digests))
         outcomes = []
         for machine in self.machines:
             machine.apply(self._slot, batch)

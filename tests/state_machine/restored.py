@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import RULES_VERSION, Batch, Entry, encode_message
+from concoord_ray.protocol.commands import Batch, Entry, encode_message
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -22,9 +22,7 @@ class RestoredLog(Log):
 
     def decide(self, *entries: Entry, **fields: Any) -> list[Reply]:
         raised = tuple((each.slot, each.objects[0]) for each in self.applied.raised)
-        stamped = Batch(
-            self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, rules_version=RULES_VERSION, **fields
-        )
+        stamped = Batch(self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, **fields)
         batch = encode_message(replace(stamped, applied_below=len(self.batches), digests=tuple(self.applied.digests)))
         outcomes = []
         for machine in self.machines:

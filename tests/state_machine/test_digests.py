@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.objects import Counter, Map, Queue
-from concoord_ray.protocol.commands import RULES_0_2, RULES_0_3, RULES_VERSION, Batch, FaultKind, FaultRecord
+from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.digests import check
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -50,7 +50,7 @@ def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lam
     client = log.open()
     oracle = client.create(Oracle)
     waiting = (client.entry(calling(oracle, "wait")),) if method == "hand_on" else ()
-    batch = Batch(0, 0, (*waiting, client.entry(calling(oracle, method))), rules_version=RULES_VERSION)
+    batch = Batch(0, 0, (*waiting, client.entry(calling(oracle, method))))
     for machine, answer in zip(log.machines, (answered, replayed), strict=True):
         machine.objects[oracle].instance.answer = answer
         machine.objects[oracle].instance.hidden = machine is log.machines[0]
@@ -94,21 +94,13 @@ def test_of_a_librarys_object_only_public_attributes_count_and_only_in_one_versi
 
 
 @pytest.mark.parametrize(
-    ("cls", "call", "rules_version", "is_digested"),
-    [
-        (Queue, ("qsize",), RULES_VERSION, False),
-        (Map, ("alter_and_get", "key", lambda _: 1), RULES_VERSION, True),
-        (Oracle, ("ask",), RULES_0_2, False),
-    ],
+    ("cls", "call", "is_digested"), [(Queue, ("qsize",), False), (Map, ("alter_and_get", "key", lambda _: 1), True)]
 )
-def test_digests_are_kept_only_of_a_users_code_and_not_of_an_earlier_releases_log(
-    cls: type, call: Any, rules_version: int, is_digested: bool
-) -> None:
+def test_digests_are_kept_only_of_a_users_code(cls: type, call: Any, is_digested: bool) -> None:
     log = Log()
     client = log.open()
     entry, machine = client.entry(calling(client.create(cls), *call)), log.machines[0]
-    machine.state.rules_version = rules_version
-    machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,), rules_version=rules_version))
+    machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,)))
     assert any(each.digests.by_object for each in machine.state.unchecked.values()) is is_digested
 
 
@@ -126,8 +118,7 @@ def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> 
     assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
 
 
-@pytest.mark.parametrize("rules_version", [RULES_0_2, RULES_VERSION])
-def test_a_read_that_fills_a_cache_goes_through_the_log(monkeypatch: pytest.MonkeyPatch, rules_version: int) -> None:
+def test_a_read_that_fills_a_cache_goes_through_the_log() -> None:
     class Lazy:
         @readonly
         @lru_cache  # noqa: B019
@@ -138,15 +129,14 @@ def test_a_read_that_fills_a_cache_goes_through_the_log(monkeypatch: pytest.Monk
         def use(self, is_storable: bool = True) -> bool:
             return bool(self.make(is_storable))
 
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
-    client, is_new = Log().open(), rules_version == RULES_VERSION
+    client = Log().open()
     lazy = client.create(Lazy)
-    assert ("fills a cache" in describe(client.read(lazy, "use"))) is is_new
+    assert "fills a cache" in describe(client.read(lazy, "use"))
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         for is_storable in (True, False):
             assert result(client.ask(replace(calling(lazy, "use", is_storable), was_read=True)))
-    assert (len(warned), client.log.applied.digests) == (2 * is_new, [])
+    assert (len(warned), client.log.applied.digests) == (2, [])
     client.log.machines[0].restore(client.log.machines[0].snapshot())
     assert result(client.read(lazy, "use"))
 
@@ -193,18 +183,16 @@ def test_many_objects_are_compared_at_once(log: Log, client: Client, monkeypatch
 
 
 @pytest.mark.parametrize(
-    ("rules_version", "drifts", "answers", "kinds"),
+    ("drifts", "answers", "kinds"),
     [
-        (RULES_VERSION, False, True, []),
-        (RULES_VERSION, True, False, [FaultKind.STATE]),
-        (RULES_VERSION, True, True, [FaultKind.STATE, FaultKind.REPLY]),
-        (RULES_0_3, False, True, [FaultKind.STATE, FaultKind.REPLY]),
+        (False, True, []),
+        (True, False, [FaultKind.STATE]),
+        (True, True, [FaultKind.STATE, FaultKind.REPLY]),
     ],
 )
 def test_only_another_reply_with_another_state_is_a_contradiction(
-    rules_version: int, drifts: bool, answers: bool, kinds: list[FaultKind], monkeypatch: pytest.MonkeyPatch
+    drifts: bool, answers: bool, kinds: list[FaultKind], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tests.state_machine.log.RULES_VERSION", rules_version)
     client = Log().open()
     oracle, machines = client.create(Oracle), client.log.machines
     machines[1].objects[oracle].instance.__dict__.update({"drift": 1} if drifts else {})

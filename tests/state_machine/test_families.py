@@ -25,7 +25,6 @@ from concoord_ray.objects import (
 )
 from concoord_ray.objects.locks import Lock
 from concoord_ray.protocol.commands import (
-    RULES_0_3,
     Acknowledge,
     Batch,
     Call,
@@ -289,12 +288,12 @@ def test_a_name_is_refused_to_another_kind_of_object_and_to_another_list_of_ense
     assert refused(client.ask(of_key(id_of(client.log, "all[1]"), 1, "add"))) == "NoSuchObject"
 
 
-def test_long_names_and_keys_are_refused_but_those_of_the_last_release_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_names_and_keys_are_refused_but_those_that_exist_stay(monkeypatch: pytest.MonkeyPatch) -> None:
     def locking(length: int, method: str = "acquire") -> Reply:
         return client.ask(replace(calling(locks, method), family_keys=((locks, f"'{'k' * length}'"),)))
 
     with monkeypatch.context() as patched:
-        patched.setattr("tests.state_machine.restored.RULES_VERSION", RULES_0_3)
+        patched.setattr("concoord_ray.state_machine.lifecycle.LONGEST_NAME", 10**6)
         client = RestoredLog().open()
         locks, old = family(client, Lock), client.create(Worker, name="n" * 20_000)
         assert result(locking(100_000)) is result(locking(4096)) is True

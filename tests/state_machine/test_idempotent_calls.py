@@ -15,7 +15,6 @@ from concoord_ray.errors import IdempotencyError, Quarantined, ShutDown
 from concoord_ray.objects import Condition, Counter, Lock, PriorityQueue, Queue, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import (
-    RULES_VERSION,
     Batch,
     Call,
     CallKey,
@@ -334,7 +333,7 @@ def test_a_call_that_a_quarantine_has_kept_brings_its_key_when_it_is_replayed(lo
 
 def test_replicas_do_not_compare_the_result_of_a_readonly_method(log: Log, client: Client) -> None:
     call = keyed("a", client.create(Till), "clock")
-    batch = Batch(log.time_ns, log.time_ns, (client.entry(call), client.entry(call)), rules_version=RULES_VERSION)
+    batch = Batch(log.time_ns, log.time_ns, (client.entry(call), client.entry(call)))
     for machine in log.machines:
         machine.apply_batch(machine.next_slot, batch)
         first, second = map(result, machine.take_applied().replies)

@@ -18,8 +18,6 @@ import concoord_ray as concoord
 from concoord_ray.objects import Condition, Lock, Map, Queue, Semaphore, WorkQueue
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
-    RULES_0_2,
-    RULES_VERSION,
     Batch,
     CallKey,
     Cancel,
@@ -365,11 +363,10 @@ def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> 
     assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
 
 
-@pytest.mark.parametrize(("keeps", "is_old", "total"), [(False, False, 1), (True, False, 3), (True, True, 1)])
+@pytest.mark.parametrize(("keeps", "total"), [(False, 1), (True, 3)])
 def test_a_call_that_another_fault_record_has_skipped_is_replayed_only_if_that_keeps_it(
-    log: JudgedLog, monkeypatch: pytest.MonkeyPatch, keeps: bool, is_old: bool, total: int
+    log: JudgedLog, keeps: bool, total: int
 ) -> None:
-    monkeypatch.setattr("tests.state_machine.restored.RULES_VERSION", RULES_0_2 if is_old else RULES_VERSION)
     client = log.open()
     bad, slot = client.create(Worker), len(log.batches)
     for amount in (1, 2):

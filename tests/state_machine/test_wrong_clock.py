@@ -11,13 +11,12 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.objects import Map, RateLimiter, Set
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import RULES_0_1, RULES_0_2, RULES_VERSION, Batch, Entry, FaultRecord
+from concoord_ray.protocol.commands import Batch, Entry, FaultRecord
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import now
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.executor.test_sandbox import BEGAN_NS, SandboxedLog
 from tests.state_machine.log import SECOND_NS, Client, Log, calling
-from tests.state_machine.samples import Register
 from tests.state_machine.test_families import ask, family
 from tests.state_machine.test_reinstate import Alarmed, reinstated
 
@@ -37,9 +36,9 @@ class Watch:
 class ClockedLog(Log):
     """Has a wall clock that can be wrong. The second state machine restarts from a snapshot before every slot."""
 
-    def __init__(self, rules_version: int = RULES_VERSION) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.rules_version, self.ahead_s = rules_version, 0.0
+        self.ahead_s = 0.0
 
     @property
     def right_s(self) -> float:
@@ -50,9 +49,7 @@ class ClockedLog(Log):
         second.restore(first.snapshot())
         wall_ns = BEGAN_S * SECOND_NS + self.time_ns + round(self.ahead_s * SECOND_NS)
         for machine in self.machines:
-            machine.apply_batch(
-                machine.next_slot, Batch(self.time_ns, wall_ns, entries, rules_version=self.rules_version)
-            )
+            machine.apply_batch(machine.next_slot, Batch(self.time_ns, wall_ns, entries))
         replies = first.take_applied().replies
         assert replies == second.take_applied().replies
         return replies
@@ -92,36 +89,6 @@ def test_items_expire_on_time_whatever_the_clock_shows(cls: type, write: str, ah
     assert sizes == [3, 2, 2, 1, 1, 0]
 
 
-def test_a_log_of_the_first_release_keeps_its_answers_and_its_stuck_clock_ends_with_it() -> None:
-    log = ClockedLog(RULES_0_1)
-    client = log.open()
-    watch, items = client.create(Watch), client.create(Map, {"lost": 1}, 600)
-    assert client.call(client.create(Register), "draw")[1] == 0.2606585994971241, "its seeds have no entropy"
-    log.be_wrong(DAY_S, 2)
-    stuck_s = log.right_s + DAY_S
-    client.call(items, "set", "stuck", 1, 5)
-    log.pass_time(60)
-    assert (client.call(watch, "time"), client.call(items, "keys")) == (stuck_s, ["stuck"])
-    log.rules_version = RULES_VERSION
-    log.pass_time(4)
-    assert (client.call(watch, "time"), client.call(items, "keys")) == (log.right_s, ["stuck"])
-    log.pass_time(1)
-    assert client.call(items, "keys") == []
-
-
-def test_an_item_of_the_first_release_keeps_the_time_that_it_had_left() -> None:
-    log = ClockedLog(RULES_0_1)
-    client = log.open()
-    items = client.create(Map, {"old": 1}, 600)
-    log.pass_time(100)
-    log.rules_version, log.ahead_s = RULES_VERSION, DAY_S  # The ensemble was stopped for a day.
-    client.call(items, "set", "new", 1, 501)
-    log.pass_time(499)
-    assert client.call(items, "keys") == ["old", "new"]
-    log.pass_time(1)
-    assert client.call(items, "keys") == ["new"]
-
-
 def copied(source: Log, name: str, client: Client) -> int:
     """Add an object of ``source``, as one of another ensemble, to the log of ``client``."""
     earlier = StateMachine("here")
@@ -131,12 +98,9 @@ def copied(source: Log, name: str, client: Client) -> int:
     return int(reinstated(client, earlier.reinstatement(info, name, "elsewhere")))
 
 
-@pytest.mark.parametrize("rules_version", [RULES_0_1, RULES_VERSION])
 @pytest.mark.parametrize("age_s", [0, 2 * DAY_S])
-def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_left(
-    age_s: int, rules_version: int
-) -> None:
-    source, log = ClockedLog(rules_version), ClockedLog()
+def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_left(age_s: int) -> None:
+    source, log = ClockedLog(), ClockedLog()
     source.pass_time(age_s)
     log.pass_time(DAY_S)
     there, client = source.open(), log.open()
@@ -181,8 +145,8 @@ class Stamps:
         return self.waited, self.seen
 
 
-def stamps(rules_version: int) -> Any:
-    log = SandboxedLog(rules_version=rules_version)
+def stamps() -> Any:
+    log = SandboxedLog()
     client = log.open()
     noted = client.create(Stamps)
     for passed_ns in (0, 2000, SECOND_NS, 1):
@@ -195,7 +159,7 @@ def stamps(rules_version: int) -> Any:
 
 
 def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> None:
-    waited, seen = stamps(RULES_VERSION)
+    waited, seen = stamps()
     assert (waited, len(seen)) == (10, 54)
     for clock in zip(*seen, strict=True):
         assert list(clock) == sorted(set(clock))
@@ -219,7 +183,7 @@ def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_t
     passed_ns: int, wall_passed_ns: int, after: Any
 ) -> None:
     state = StateMachine("here").state
-    state.rules_version, state.lead_ns, state.group_leads_ns = RULES_VERSION, 5, {1: 1, 2: 3}
+    state.lead_ns, state.group_leads_ns = 5, {1: 1, 2: 3}
     state.time_ns = state.wall_ns = 100
     state.set_clocks(Batch(100 + passed_ns, 100 + wall_passed_ns, ()))
     assert (state.time_ns - 100, state.wall_ns - 100, state.lead_ns, state.group_leads_ns) == after
@@ -228,9 +192,3 @@ def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_t
 def test_the_first_call_of_a_key_is_later_than_its_constructor(client: Client) -> None:
     watches = family(client, Watch)
     assert ask(client, watches, 1, "time") > client.log.machines[0].objects[watches + 1].instance.made_s
-
-
-def test_the_calls_of_a_slot_of_release_0_2_0_still_share_their_time() -> None:
-    seen = stamps(RULES_0_2)[1]
-    assert len({each[0] for each in seen}) == 3  # A float hides the last nanosecond.
-    assert {each[2] % SECOND_NS for each in seen} == {0, 2000, 2001}

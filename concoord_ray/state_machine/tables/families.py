@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.protocol.commands import PLAIN_TYPES, RULES_0_1, RULES_0_2
+from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE, stored
-from concoord_ray.runtime.context import Primitive, current
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import identity, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
@@ -35,13 +35,11 @@ class Rounds(msgspec.Struct, array_like=True):
     overdue: list[int] = []
 
 
-@stored("Blueprint", version=2)
+@stored("Blueprint", version=3)
 class Blueprint:
     """The arguments with which each object of a family is constructed."""
 
     idle_ttl_s: float | None = None
-    #: The rules version by whose rules it was prepared.
-    rules_version = RULES_0_1
     #: By key text, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
     #: new if it is like an unused one of its own blueprint.
     earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
@@ -62,12 +60,14 @@ class Blueprint:
 
     def prepare(self, cls: type) -> None:
         """Prepare to construct objects of ``cls``. Raises TypeError if its constructor does not take the arguments."""
-        self.new, self.is_checked, self.rules_version = None, False, current().effects.rules_version
+        self.new = None
+        self.is_checked = False
         for each in dict.fromkeys(self.earlier.values()):
             with contextlib.suppress(TypeError, ValueError):  # If the class refuses them, their objects stay.
                 each.prepare(cls)
-        is_ours, says_when_new = cls.__module__.startswith(f"{PACKAGE}."), _says_when_new(cls, self.rules_version)
-        if not self.shared and (says_when_new or (is_ours and self.rules_version > RULES_0_2)):
+        is_ours = cls.__module__.startswith(f"{PACKAGE}.")
+        says_when_new = _says_when_new(cls)
+        if not self.shared and (says_when_new or is_ours):
             new = self.construct(cls)
             # A map that begins with items cannot tell whether it still has them.
             self.new = new if says_when_new and (not is_ours or new._is_as_new(new)) else None
@@ -94,13 +94,11 @@ class Blueprint:
         return cls(*args, **kwargs)
 
 
-def _says_when_new(cls: type, rules_version: int) -> bool:
+def _says_when_new(cls: type) -> bool:
     """Return whether a class answers ``Primitive._is_as_new`` for all of its state.
 
     A user's subclass may have state that its base does not know of, so an inherited answer does not count.
     """
-    if rules_version <= RULES_0_2 and not getattr(cls, "_WAS_DROPPED_IN_0_2", False):
-        return False
     if getattr(cls, "_is_as_new", Primitive._is_as_new) is Primitive._is_as_new:
         return False
     return "_is_as_new" in vars(cls) or cls.__module__.startswith(f"{PACKAGE}.")

@@ -29,7 +29,7 @@ import marshal
 import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from functools import cached_property, lru_cache, partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple, NoReturn, TypeVar
@@ -53,7 +53,7 @@ from concoord_ray.pickling.state import (
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.commands import RULES_0_3, FaultKind
+from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import (
@@ -485,7 +485,7 @@ class Writer:
 
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
         """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
-        if self.effects.rules_version <= RULES_0_3 or group.data is not None:
+        if group.data is not None:
             return False
         sweeper, codes = _Sweeper(self), [code for code in group.codes if code not in self._swept_codes]
         self._swept_codes.update(codes)
@@ -584,7 +584,7 @@ class Writer:
         these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
         parts, stored = self._reader.parts(code), code.stored
-        changed = parts.changed(stored, self.effects.rules_version)
+        changed = parts.changed(stored)
         copies = dict(stored.copies)
         pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
         pickler.exports = self._without_parts((code,))
@@ -654,12 +654,12 @@ class _Pickling(ReadOnlyEffects):
     @property
     @override
     def time_ns(self) -> int:
-        return 0 if self.is_sandboxed else self._effects.time_ns
+        return 0
 
     @property
     @override
     def wall_ns(self) -> int:
-        return self._effects.wall_ns if self.is_sandboxed else self._refuse("ask for the time")
+        return self._effects.wall_ns
 
     @override
     def _refuse(self, what: str) -> NoReturn:
@@ -673,7 +673,7 @@ def loading(effects: Effects, object_id: int) -> entered:
 
 def saving(effects: Effects) -> AbstractContextManager[object]:
     """Return the context in which to pickle or compare objects. It has the same clocks as ``loading``."""
-    return loading(effects, 0) if effects.is_sandboxed else nullcontext()
+    return loading(effects, 0)
 
 
 def _made_by(unpickler: Any) -> Iterable[Any]:

@@ -42,7 +42,6 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     PLAIN,
     PLAIN_TYPES,
-    RULES_0_2,
     Call,
     Construct,
     Create,
@@ -503,8 +502,6 @@ class ObjectTable:
         def construct() -> None:
             if record.group.has_user_code:
                 context.begin_user_code()
-            if blueprint.rules_version <= RULES_0_2 < context.effects.rules_version:
-                blueprint.prepare(record.code.cls)
             record.instance = blueprint.construct(record.code.cls)
             if not blueprint.is_checked:
                 check(record.instance, by_identity(blueprint.shared))

@@ -26,13 +26,12 @@ from typing_extensions import override
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
-from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler, by_identity, check
 from concoord_ray.pickling.values import Finder, Makers
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
-from concoord_ray.protocol.commands import RULES_0_2, FaultKind, Upgrade
+from concoord_ray.protocol.commands import FaultKind, Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity, read_signature
@@ -402,13 +401,12 @@ class Rebuild(Reader):
             for name in self._stored[self._replaced].changed:
                 if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
                     parts.assign(name, self._copy(self._replaced, name))
-            if self._effects.rules_version > RULES_0_2:  # The data may refer to items of the variables.
-                del self._parts[self._codes[0]]
+            del self._parts[self._codes[0]]  # The data may refer to items of the variables.
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
-        of = whole_digest if self._effects.rules_version > RULES_0_2 else partial(digest, seed=0)
-        return of(self._copy(code_id, name), budget=_UNLIMITED) == of(value, budget=_UNLIMITED)
+        before = whole_digest(self._copy(code_id, name), budget=_UNLIMITED)
+        return before == whole_digest(value, budget=_UNLIMITED)
 
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:

@@ -43,7 +43,7 @@ from concoord_ray.pickling.code_versions import (
 from concoord_ray.pickling.digest import PLAIN, digest, is_iterator
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import RULES_0_2, About
+from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.methods import functions
@@ -319,14 +319,14 @@ class Parts:
         self.values[name] = value
         self.setters[name](value)
 
-    def changed(self, stored: StoredCode, rules_version: int) -> tuple[str, ...]:
+    def changed(self, stored: StoredCode) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived."""
-        if rules_version > RULES_0_2 and stored.initial_whole is not None:
+        if stored.initial_whole is not None:
             whole = stored.initial_whole
             return tuple(name for name in self.setters if whole_digest(self.values[name]) != whole.get(name))
         changed = [name for name in self.variables if self.digest(name) != stored.initial.get(name)]
-        if rules_version > RULES_0_2:  # ``initial`` does not show where an iterator was.
-            changed += (name for name in self.setters if is_iterator(type(self.values[name])))
+        # ``initial`` does not show where an iterator was.
+        changed += (name for name in self.setters if is_iterator(type(self.values[name])))
         return tuple(dict.fromkeys(changed))
 
     def shareable(self) -> Iterator[tuple[str, Any]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
 import pytest
@@ -10,10 +9,10 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.client.pagination import list_all
-from concoord_ray.objects import Barrier, Counter, Event, Map, Queue
+from concoord_ray.objects import Barrier, Counter, Map, Queue
 from concoord_ray.objects.locks import Lock
 from concoord_ray.objects.semaphores import Semaphore
-from concoord_ray.protocol.commands import RULES_0_2, Acknowledge, ListObjects
+from concoord_ray.protocol.commands import Acknowledge, ListObjects
 from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, result
 from tests.state_machine.restored import AlwaysRestoredLog
@@ -115,20 +114,6 @@ def test_a_subclass_stays_unless_it_says_itself_when_it_is_as_new(client: Client
         for by in (0, 1):
             ask(client, locks, by, "note", by)
     assert names(client.log) == ["Counting", "Counting[0]", "Counting[1]", "Declaring", "Declaring[1]"]
-
-
-def test_containers_stay_in_a_log_of_an_earlier_release_and_go_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr("tests.state_machine.log.RULES_VERSION", RULES_0_2)
-        client = Log().open()
-        families = [family(client, cls, name=cls.__name__) for cls in (Map, Event)]
-        for each in families:
-            ask(client, each, 1, "clear")
-        assert names(client.log) == ["Map", "Event", "Map[1]", "Event[1]"]
-        family(Log().open(), Barrier, 0)  # Its arguments were not checked either.
-    for each, key in itertools.product(families, (2, 1)):
-        ask(client, each, key, "clear")
-    assert names(client.log) == ["Map", "Event"]
 
 
 def test_idle_keys_that_refer_only_to_each_other_go_together() -> None:

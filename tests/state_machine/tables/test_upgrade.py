@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.pickling.opaque_values import make_opaque
-from concoord_ray.protocol.commands import RULES_0_2, RULES_VERSION, Cancel, CloseSession, Construct, Delete
+from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
 from concoord_ray.state_machine.tables.user_code import Parts, whole_digest
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
@@ -263,17 +263,14 @@ def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> 
     assert whole_digest([iter([1, 2]), list(range(30_000))], 100).hex() == "bf70c7c5d3467a72c056b238729648ce"
 
 
-@pytest.mark.parametrize(("rules_version", "changed"), [(RULES_0_2, ["SEEN"]), (RULES_VERSION, ["SEEN", "IDS"])])
-def test_in_code_that_release_0_2_0_has_received_each_iterator_counts_as_changed(
-    client: Client, rules_version: int, changed: list[str]
-) -> None:
+def test_in_code_that_release_0_2_0_has_received_each_iterator_counts_as_changed(client: Client) -> None:
     made = client.create(type("Ids", (), {"IDS": iter([1, 2]), "SEEN": [], "SIZES": [1]}))
     code: Any = client.log.machines[0].objects[made].code
     code.cls.SEEN.append(1)
-    found = Parts([code.cls]).changed(replace(code.stored, initial_whole=None), rules_version)
-    assert [name.rpartition(".")[2] for name in found] == changed
+    found = Parts([code.cls]).changed(replace(code.stored, initial_whole=None))
+    assert [name.rpartition(".")[2] for name in found] == ["SEEN", "IDS"]
     next(code.cls.IDS)
-    assert set(Parts([code.cls]).changed(code.stored, rules_version)) == set(found)
+    assert set(Parts([code.cls]).changed(code.stored)) == set(found)
 
 
 def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(client: Client, load: Load) -> None:
