@@ -10,6 +10,7 @@
 - ``pagination``: reads the lists of objects and holders, page by page.
 - ``sharded_families``: runs an operation on each shard of a family that spreads over several ensembles.
 - ``call_sites``: finds the line of the user's code that makes a call.
+- ``output``: shows what the called methods have printed.
 - ``tracing``: a call's span in an OpenTelemetry trace.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 

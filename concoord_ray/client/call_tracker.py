@@ -307,6 +307,8 @@ class CallTracker(LeaderClient):
         Without a session or a leader, ``done`` is called at once.
         """
         if self._queued or self._refused or (self.session_id and self.requests.leader is not None):
+            if self._session is not None:  # The leader holds back loose output until it has had a ``KeepAlive``.
+                self._session.tick(time.monotonic(), self.limits)
             call = PendingCall(CloseSession())
             call.on_end = lambda _: done()
             self.begin(call)
@@ -368,6 +370,8 @@ class CallTracker(LeaderClient):
         The reply is acknowledged now, unless it may carry a grant: then it is acknowledged once the caller has
         received the result (``PendingCall.is_taken``).
         """
+        if reply.output:
+            self.show_output(reply.output)
         if call.flags & PARKS and call.ending is None:
             call.state, self._answered[call] = ANSWERED, None
         else:
@@ -527,6 +531,8 @@ class CallTracker(LeaderClient):
             call.state, call.entry, call.may_be_sent, self._refused[call] = QUEUED, None, False, None
             self.open_session()
             return
+        if reply.output:
+            self.show_output(reply.output)
         if is_refused_as(reply, SessionExpired):
             call.fail(_expiry_for(call, decode_refusal(reply.payload).message))
         elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):

@@ -38,6 +38,7 @@ from concoord_ray.client.calls import (
     is_resident,
 )
 from concoord_ray.client.fast_path import FastPath, in_background
+from concoord_ray.client.output import Printer
 from concoord_ray.client.session import Failed
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.net.connection import coalescer_of
@@ -45,6 +46,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.commands import Command, ObjectInfo, SetLease
+from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 
@@ -149,6 +151,8 @@ class Client:
             flag: Window(boot.config, self.tracker.is_handing_over, is_for_parking=bool(flag)) for flag in (0, PARKS)
         }
         self.tracker.limits = self._limits
+        self.tracker.show_output = self._show_output
+        self._printer = Printer()
         self._fast_path = FastPath(self.tracker, self.on_loop)
         #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
@@ -178,6 +182,7 @@ class Client:
             self._thread.join(timeout_s)
             self.on_loop(self._stop)
             self._thread.join(timeout_s)
+            self._printer.flush()
 
     @property
     def is_gone(self) -> bool:
@@ -246,6 +251,8 @@ class Client:
         elif call.flags & PARKS and asyncio._get_running_loop() is not None and not call.wait(_LOOP_HELD_UP_S):
             _warn_of_loop()
         call.wait()
+        if type(call.ending) is Reply and call.ending.output and not self.is_on_loop:
+            self._printer.flush()  # So the method's lines come before the caller's next ones.
 
     def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
         """Start a call, and return whether it has ended within ``wait_s``.
@@ -398,6 +405,13 @@ class Client:
             callback()
         else:
             self._callbacks.put(callback)
+
+    def _show_output(self, output: bytes) -> None:
+        if self.is_on_loop:
+            self._printer.queue(output)
+            self.off_loop(self._printer.flush)
+        else:
+            self._printer.write(output)
 
     def finalize(self, watched: object, step: Callable[[], object]) -> Finalizer:
         """Run ``step`` on the client's event loop after ``watched`` has been garbage-collected.

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Callable
 
 from typing_extensions import override
 
 from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
 from concoord_ray.errors import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply
+from concoord_ray.protocol.messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
 from concoord_ray.roles.messaging import SILENT_AFTER_S, MessageHandler, Messenger
+from concoord_ray.roles.output import write_output
 from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 
 _TICK_INTERVAL_S = 0.1
@@ -26,6 +28,8 @@ class LeaderClient(MessageHandler):
         self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
         #: The advice in errors if no replica can be reached; empty for the usual advice.
         self.advice = ""
+        #: Shows what replicated code has printed for this process. It must not block the loop.
+        self.show_output: Callable[[bytes], None] = write_output
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.
         self._held: deque[ToReplica] = deque()
@@ -127,6 +131,8 @@ class LeaderClient(MessageHandler):
                 self.kept(message)
             if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
                 self.requests.receive(source.index, message, now_s)
+            elif type(message) is ShowOutput:
+                self.show_output(message.output)
             elif type(message) is HandingOver:
                 self.handing_over(message.as_of_ns / 1e9, now_s)
             elif type(message) is Moved:

@@ -622,7 +622,7 @@ class ClientSession:
         from one that is only silent, for example while it holds the GIL. So a process can safely be silent only for
         ``lease_s`` minus one keepalive interval.
         """
-        opening = OpenSession(int(self.lease_s * 1e9), self._description)
+        opening = OpenSession(int(self.lease_s * 1e9), self._description, shows_output=True)
         self._kept_at_s = now_s
         self.opening = Request(Entry(0, self._nonce, (), encode_message(opening)))
         self._requests.submit(self.opening, now_s)

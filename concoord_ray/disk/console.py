@@ -1,9 +1,9 @@
 """A member's standard output and error, which never wait for a disk and never fail.
 
 Ray points both at files in its temporary directory. If that disk stalled, a log line would stop the member's event
-loop, and a ``print`` in a method would get its object quarantined. If it were full, that ``print`` would raise on one
-replica only. So the output goes into a bounded queue, and a thread writes it. What does not fit, or cannot be written,
-is dropped, and a later line says how much.
+loop, and a library that writes in a method would get its object quarantined. If it were full, that write would raise on
+one replica only. So the output goes into a bounded queue, and a thread writes it. What does not fit, or cannot be
+written, is dropped, and a later line says how much.
 
 The descriptors 1 and 2 themselves stay as they are, so that the report of a crash still reaches Ray's files.
 """

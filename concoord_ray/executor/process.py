@@ -25,6 +25,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
+from concoord_ray.executor.output import capture_output
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.net.frames import FrameParser, Payload, frames
 from concoord_ray.protocol.commands import encode_message
@@ -147,6 +148,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
+    capture_output()
     with SANDBOX, contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)

@@ -235,6 +235,8 @@ class OpenSession(_Command, frozen=True, array_like=True, tag=1):
 
     ttl_ns: int
     description: str
+    #: Whether the process shows what its calls print. Callers of release 0.4.0 cannot, so the leader does.
+    shows_output: bool = False
 
 
 class CloseSession(_Command, frozen=True, array_like=True, tag=2):

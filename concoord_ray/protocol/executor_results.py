@@ -10,6 +10,7 @@ from concoord_ray.errors import (
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import FaultRecord, Quarantine, SlotDigests, StateCopy
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.output import LooseOutput
 
 
 class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
@@ -122,6 +123,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     unsettled: tuple[int, ...] = ()
     #: The notes on all classes that are replicated by state; None if they have not changed.
     notes: tuple[Divergence, ...] | None = None
+    #: What user code has printed in these slots, unless a reply has it.
+    output: tuple[LooseOutput, ...] = ()
 
 
 def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:

@@ -47,13 +47,21 @@ class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):
     sent_ns: int
 
 
-class Reply(_ServiceMessage, frozen=True, array_like=True, tag=23):
+class Reply(_ServiceMessage, frozen=True, array_like=True, omit_defaults=True, tag=23):
     """Replica to client: the outcome of (session, seq)."""
 
     session: int
     seq: int
     outcome: Outcome
     payload: bytes
+    #: What the call has printed (``protocol.output``).
+    output: bytes = b""
+
+
+class ShowOutput(_ServiceMessage, frozen=True, array_like=True, tag=35):
+    """Leader to client: show what a timer, or a call that still waits, has printed (``protocol.output``)."""
+
+    output: bytes
 
 
 class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
@@ -112,4 +120,6 @@ class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
     messages: list[Request | Read | Reply]
 
 
-ServiceMessage = Union[Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst]
+ServiceMessage = Union[
+    Request, Read, KeepAlive, Kept, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst
+]

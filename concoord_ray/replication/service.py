@@ -67,10 +67,12 @@ from concoord_ray.protocol.messages import (
     Reply,
     Request,
     ServiceMessage,
+    ShowOutput,
 )
 from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
 from concoord_ray.replication.divergence import Mending
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
+from concoord_ray.replication.output import OutputRelay
 from concoord_ray.replication.snapshot_transfer import StateKeeping, StateMessage
 from concoord_ray.replication.state_copies import Copies
 
@@ -389,6 +391,7 @@ class Service:
         self.state = StateKeeping(replica, config)
         self.mending = Mending(replica, config)
         self.copies = Copies()
+        self.output = OutputRelay(replica, self._try_send)
         self.stall = Stall(replica)
         self._slow_link = SlowLink(replica)
         #: The slow method that clients were last told of, and the earliest time to tell them of another.
@@ -634,6 +637,8 @@ class Service:
             self._receive_call(client, message, now_s)
         elif isinstance(message, KeepAlive) and self._keeps(message, now_s):
             self.to_clients.append((client, Kept(message.session, message.sent_ns)))
+            if message.session:
+                self.output.renewed(message.session, client)
 
     def executed(self, applied: Applied, now_s: float) -> None:
         """Handle the executor's results for some slots."""
@@ -669,6 +674,8 @@ class Service:
                 self._leases_hold_until_s = min(self._leases_hold_until_s, now_s + ttl_ns / 1e9)
             for session in applied.ended:
                 self._leases.pop(session, None)
+        if applied.output or applied.ended:
+            self.output.executed(applied)
         self.mending.executed(applied, now_s)
         if applied.rest_differs_at and not self.state.differs_at:  # A later slot would restart the transfer.
             self.state.differs_at = applied.rest_differs_at
@@ -820,6 +827,13 @@ class Service:
         """Return whether a read may run: one of its clients has room for the answer, or all have disconnected."""
         route = self._routes.get(key) if self._crowded else None
         return not route or not self._crowded.issuperset(route)
+
+    def _try_send(self, client: Member, message: ShowOutput) -> bool:
+        """Send output to a client, or return False if its connection is closed or full."""
+        if client not in self._clients or client in self._crowded:
+            return False
+        self.to_clients.append((client, message))
+        return True
 
     def _log_is_full(self) -> bool:
         """Return whether the log is full because a replica lags. Commands wait until it catches up or leaves."""

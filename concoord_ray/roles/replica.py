@@ -54,6 +54,7 @@ from concoord_ray.roles.messaging import (
 )
 from concoord_ray.roles.metrics import Meter
 from concoord_ray.roles.monitor import ReplicaMonitor
+from concoord_ray.roles.output import write_output
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 
@@ -649,6 +650,8 @@ class ReplicaRole(MessageHandler):
         if applied is not None:
             self._monitor.executed(service, applied, time.monotonic())
             service.executed(applied, time.monotonic())
+            while service.output.for_console:
+                write_output(service.output.for_console.popleft())
             self._is_alarm_next = applied.is_alarm_next
             self._wake_for_alarm(service)
             if applied.flushed_slot and self._archiver is not None:

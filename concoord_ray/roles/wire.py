@@ -44,6 +44,7 @@ from concoord_ray.protocol.messages import (
     Reply,
     Request,
     ServiceMessage,
+    ShowOutput,
 )
 from concoord_ray.roles.member_directory import AskDirectory, Directory, Moved, Report
 
@@ -106,7 +107,7 @@ class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_fie
 WireMessage = Union[
     P1a, P1b, P2a, P2b, Ping, Pong, Decisions, Heartbeat, Progress, CatchUp, Behind, Following, TakeOver,
     NewerView, SnapshotPull, SnapshotChunk, SnapshotComing, Differences, FaultRecord,
-    Request, Read, KeepAlive, Kept, Reply, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst,
+    Request, Read, KeepAlive, Kept, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst,
     Report, Directory, AskDirectory, Moved, WatchProcess, Post, RefUpdate, Serving, ShuttingDown,
 ]  # fmt: skip
 
@@ -147,7 +148,7 @@ def _with_value(message: WireMessage, value: bytes) -> WireMessage:
 _To = TypeVar("_To")
 #: The maximum size of a ``Burst``, and an upper bound for the size of a message without its command or payload.
 _BURST_BYTES = 16 << 10
-_MESSAGE_BYTES = 32
+_MESSAGE_BYTES = 36
 
 
 def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> list[tuple[_To, ServiceMessage]]:
@@ -158,7 +159,7 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
     receiver, room_bytes = None, 0
     for to, message in messages:
         if type(message) is Reply:
-            size_bytes = _MESSAGE_BYTES + len(message.payload)
+            size_bytes = _MESSAGE_BYTES + len(message.payload) + len(message.output)
         elif (type(message) is Request or type(message) is Read) and not message.entry.acks:
             size_bytes = _MESSAGE_BYTES + len(message.entry.command)
         else:

@@ -527,6 +527,9 @@ class Effects(Protocol):
     def audit(self, call: CallContext, action: str) -> None:
         """Have the leader log that a call has done this, such as "clear of Map, object 7"."""
 
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+        """Take what a call writes to a standard stream. Return False if it is for this replica's own console."""
+
     def named(self, object_id: int) -> str:
         """Return the class, id and name of an object; empty if there is no such object."""
 
@@ -618,6 +621,10 @@ class ReadOnlyEffects(Effects):
     @override
     def seed(self, call: CallContext) -> bytes:
         return self._effects.seed(call) if self.is_in_log else b""
+
+    @override
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+        return self._effects.take_output(call, data, is_stderr=is_stderr)
 
     @override
     def random(self) -> Random:

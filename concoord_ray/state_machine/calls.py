@@ -50,6 +50,7 @@ from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.protocol.families import IDLE_TTL
 from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.output import Printed
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
@@ -58,6 +59,7 @@ from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised, Shared
 from concoord_ray.state_machine.digests import may_differ, note_run, own_digests
+from concoord_ray.state_machine.output import OutputBuffer
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, TableEffects, object_id_of
@@ -123,6 +125,7 @@ class Calls(TableEffects):
         self.state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))
         #: The results of the slots that were executed since the replica last took them.
         self.applied = Applied()
+        self.output = OutputBuffer(config)
         #: The slot and entry that are being executed.
         self.marker = MARKER
         #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
@@ -160,9 +163,11 @@ class Calls(TableEffects):
         if len(answer.payload) >= self._small_bytes:
             answer = self._bounded(session, seq, answer)
         if state.grants and (grants := state.grants.pop((session.id, seq), ())):
-            answer = new_answer((answer.outcome, answer.payload, tuple(grants)))
+            answer = new_answer((answer.outcome, answer.payload, tuple(grants), answer.output))
+        if self.output.is_used:
+            answer = answer._replace(output=answer.output or self.output.take(session.id, seq))
         state.kept_bytes += session.keep(seq, answer)
-        self.applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload))
+        self.applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload, answer.output))
 
     def acknowledge(self, session: Session, acks: tuple[tuple[int, int], ...]) -> bool:
         """Drop the answers that the client has received, and withdraw the parked calls that it has given up.
@@ -300,6 +305,7 @@ class Calls(TableEffects):
             state.next_session += 1
             session = Session(session_id, entry.seq, command.ttl_ns, command.description)
             session.last_slot = state.next_slot
+            session.shows_output = command.shows_output
             state.sessions[session_id] = session
             state.session_of_nonce[entry.seq] = session_id
             self.applied.opened.append((session_id, command.ttl_ns))
@@ -785,6 +791,21 @@ class Calls(TableEffects):
     def audit(self, call: CallContext, action: str) -> None:
         if call.session:  # Else it is a timer's callback.
             self.applied.audited.append((call.session, call.seq, f"{action}, by {call.describe_caller()}"))
+
+    @override
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+        record = self.state.objects.record(call.object_id)
+        printed = Printed("" if record is None else record.info.class_name, is_stderr, data)
+        last_caller = 0 if record is None else record.last_caller
+        # A guard or a migration prints for the entry that has set it off. A timer has no entry.
+        session = self.state.sessions.get(call.session or self.marker.session or last_caller)
+        if session is not None and session.shows_output:
+            self.output.write(self.state.next_slot, session.id, call.seq, printed)
+        elif call.effects.is_in_log:
+            self.output.write(self.state.next_slot, 0, 0, printed)
+        else:
+            return False  # Only the leader executes a read.
+        return True
 
     @override
     def named(self, object_id: int) -> str:

@@ -179,7 +179,7 @@ class IdempotentCalls:
             calls.give_back(taken)
             result = _not_with_key(command.method, "took something for its caller, which was given back", "takes")
         answer = self._finish(session, seq, command.object_id, command.method, result) or session.answers[seq]
-        return Answer(answer.outcome, answer.payload)
+        return Answer(answer.outcome, answer.payload, output=answer.output)
 
 
 def _still_held(method: str, key: CallKey) -> Answer:

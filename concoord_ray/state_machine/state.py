@@ -138,6 +138,7 @@ class _StoredSession(msgspec.Struct, array_like=True):
     ended_tasks: list[str]
     #: The held primitives, by Ray task.
     holdings: dict[str, list[TargetKey]]
+    shows_output: bool = False
 
 
 class StoredState(_PlainState, kw_only=True):
@@ -331,6 +332,7 @@ def _stored_session(session: Session, key_of: Callable[[Any], TargetKey]) -> _St
         {seq: key_of(waiter) for seq, waiter in session.parked.items()},
         list(session.ended_tasks),
         {scope.task: list(map(key_of, held)) for scope, held in session.holdings.items()},
+        session.shows_output,
     )
 
 
@@ -340,6 +342,7 @@ def _restored_session(stored: _StoredSession, stub_of: Callable[[TargetKey], Any
     for seq, (outcome, payload, grants) in stored.answers.items():
         session.keep(seq, Answer(outcome, payload, tuple(map(stub_of, grants))))
     session.parked = {seq: stub_of(key) for seq, key in stored.parked.items()}
+    session.shows_output = stored.shows_output
     session.ended_tasks = dict.fromkeys(stored.ended_tasks)
     for task, held in stored.holdings.items():
         session.holdings[Scope(stored.id, task)] = dict.fromkeys(map(stub_of, held))

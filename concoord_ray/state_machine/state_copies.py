@@ -282,7 +282,7 @@ class StateCopies:
             session, seq = state.sessions.get(reply.session), reply.seq
             if session is not None and seq > 0 and seq not in session.acknowledged and seq not in session.parked:
                 grants = session.answers[seq].grants if seq in session.answers else ()
-                state.kept_bytes += session.keep(seq, Answer(reply.outcome, reply.payload, grants))
+                state.kept_bytes += session.keep(seq, Answer(reply.outcome, reply.payload, grants, reply.output))
         state.ended_sessions.restore(contents.ended_sessions)
         state.keys.replace_since(contents.keys_since_ns, contents.keys)
         state.last_token, state.group_leads_ns = contents.last_token, contents.group_leads_ns

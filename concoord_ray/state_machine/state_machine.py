@@ -37,6 +37,7 @@ from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     LARGE_BYTES,
     NO_SLOT_AFTER,
+    REFUSED,
     RULES_VERSION,
     Acknowledge,
     Batch,
@@ -270,6 +271,8 @@ class StateMachine:
         applied.last_token, applied.wall_ns = state.last_token, state.wall_ns
         applied.compare_at_ns, applied.uncompared_slot = state.compare_at_ns, state.uncompared_slot
         applied.last_copy = state.last_copy
+        if calls.output.is_used:
+            applied.output = calls.output.end_job()
         if state.other_states:
             applied.differences = digests.differences(state)
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
@@ -556,9 +559,18 @@ class StateMachine:
             effects = ReadOnlyEffects(self.calls, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, "", 0)
             result = run(context, answer_read, (state, command))
-        if effects.saw_time and self._stamped_slot < since_slot:
-            return None
-        return as_reply(entry, result if type(result) is Answer else state.objects.result(context.object_id, result))
+        reply = None
+        if not effects.saw_time or self._stamped_slot >= since_slot:
+            answer = result if type(result) is Answer else state.objects.result(context.object_id, result)
+            reply = as_reply(entry, answer)
+        return self._with_output(reply) if self.calls.output.is_used else reply
+
+    def _with_output(self, reply: Reply | None) -> Reply | None:
+        """Add a read's output to its reply. A read that is put off or refused runs again, so its output is dropped."""
+        if reply is not None and reply.outcome is not REFUSED:
+            reply = replace(reply, output=self.calls.output.take(reply.session, reply.seq))
+        self.calls.output.end_job()
+        return reply
 
     # Snapshots.
 

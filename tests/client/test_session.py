@@ -495,7 +495,7 @@ def test_a_session_is_opened_in_the_log_under_a_nonce() -> None:
     ((_, message),) = sent(one)
     assert isinstance(message, Request)
     assert (message.entry.session, message.entry.seq) == (0, 77)
-    assert decode_command(message.entry.command) == OpenSession(int(LEASE_S * 1e9), "me")
+    assert decode_command(message.entry.command) == OpenSession(int(LEASE_S * 1e9), "me", shows_output=True)
     assert opening.is_opening(reply(77, session=0))
     assert not opening.is_opening(reply(77, session=5))
     with pytest.raises(RuntimeError, match="not open"):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
 import pytest
 
-from tests.integration.drivers import Drivers
+from tests.integration.drivers import Driver, Drivers
+from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
@@ -29,6 +31,49 @@ def test_a_healthy_program_prints_only_its_own_output(drivers: Drivers) -> None:
     printed = driver.finish()
     said = [line for line in (*printed, *driver.stderr().splitlines()) if line.strip() and not _is_rays_own(line)]
     assert said == ["40 True"]
+
+
+TALKING = """
+import logging
+
+@concoord.replicated(ensemble="talking", name="talker", get_if_exists=True)
+class Talker:
+    def say(self, word):
+        print("printed", word)
+        logging.warning("logged %s", word)
+
+@ray.remote
+def in_a_task(talker):
+    talker.say(f"in {job} task")
+
+if job == "first":
+    concoord.init("talking", acceptors=1, replicas=2)
+talker = Talker.remote()
+talker.say(f"in {job} driver")
+ray.get(in_a_task.remote(talker))
+talker.say.remote(f"in {job} dropped")
+"""
+
+
+@pytest.mark.slow
+def test_what_a_method_prints_shows_once_in_the_job_that_calls_it(drivers: Drivers) -> None:
+    stay = "import signal; signal.signal(signal.SIGUSR1, lambda *_: exit(concoord.shutdown('talking'))); signal.pause()"
+    first = drivers.start(TALKING + stay, log_to_driver=True, job="first")
+    _expect_output(first, "first")
+    later = drivers.start(TALKING + "import signal; signal.pause()", log_to_driver=True, job="later")
+    _expect_output(later, "later")
+    first.send_signal(signal.SIGUSR1)
+    assert [line for line in first.finish() if "printed" in line] == []
+    assert first.stderr().count("logged") == 3
+
+
+def _expect_output(driver: Driver, job: str) -> None:
+    lines: list[str] = []
+    while len(lines) < 3:
+        if "printed" in (line := driver.line()):
+            lines.append(line.partition("(Talker) ")[2])
+    assert sorted(lines) == [f"printed in {job} {where}" for where in ("driver", "dropped", "task")]
+    until(lambda: driver.stderr().count(f"(Talker) WARNING:root:logged in {job}") == 3)
 
 
 NO_DISK = """

@@ -662,6 +662,10 @@ class _Pickling(ReadOnlyEffects):
         return self._effects.wall_ns
 
     @override
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+        return False  # Each replica pickles at times of its own, and for no caller.
+
+    @override
     def _refuse(self, what: str) -> NoReturn:
         raise TypeError(f"__getstate__ and __setstate__ cannot {what}: they run outside the log")
 

@@ -215,6 +215,8 @@ class Record:
     #: The wall time of its creation, and who has created it. They are only reported.
     created_ns: int = 0
     creator: Creator | None = None
+    #: The session that has called it last, which gets the output of its timers. Replicas may differ in this.
+    last_caller: int = 0
 
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id

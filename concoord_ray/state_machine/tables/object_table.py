@@ -238,6 +238,7 @@ class ObjectTable:
 
         def construct() -> ObjectInfo:
             record = self._add(object_id, command, self.library.code_for(command.class_id, command.cls))
+            record.last_caller = context.session
             given: list[int] = []
             context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
             args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
@@ -352,6 +353,7 @@ class ObjectTable:
         if record is None or record.instance is None or record.group.frozen is not None:
             return _unusable(command.object_id, record)
         context.method = command.method
+        record.last_caller = context.session
         if record.suspension is not None and not (record.suspension.runs_releases and self.gives_back(command)):
             return _unusable(command.object_id, record)
         mark(command.object_id, f"{record.info.class_name}.{command.method}")
@@ -949,7 +951,7 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
     """
     if type(result) in PLAIN_TYPES:
         try:
-            return new_answer((PLAIN, encode_plain(result), ()))
+            return new_answer((PLAIN, encode_plain(result), (), b""))
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
             pass
     try:

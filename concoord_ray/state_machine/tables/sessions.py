@@ -58,10 +58,14 @@ class Answer(NamedTuple):
     payload: bytes
     #: In the order in which they were granted.
     grants: tuple[RevocableGrant, ...] = ()
+    #: What the call has printed. It is not in snapshots.
+    output: bytes = b""
 
 
 #: Builds an ``Answer`` from a tuple of all its fields, in half the time that the constructor takes.
-new_answer: Callable[[tuple[Outcome, bytes, tuple[RevocableGrant, ...]]], Answer] = partial(tuple.__new__, Answer)
+new_answer: Callable[[tuple[Outcome, bytes, tuple[RevocableGrant, ...], bytes]], Answer] = partial(
+    tuple.__new__, Answer
+)
 
 
 class _EndedCalls(NamedTuple):
@@ -157,6 +161,7 @@ class Session:
         "last_slot",
         "nonce",
         "parked",
+        "shows_output",
         "ttl_ns",
     )
 
@@ -167,6 +172,7 @@ class Session:
         self.last_slot = 0
         self.ttl_ns = ttl_ns
         self.description = description
+        self.shows_output = False
         self.answers: dict[int, Answer] = {}
         #: The size of ``answers`` in bytes.
         self.kept_bytes = 0
@@ -182,14 +188,15 @@ class Session:
         """Keep the answer to a call until it is acknowledged. Returns by how many bytes the kept answers grew."""
         before = self.answers.get(seq)
         self.answers[seq] = answer
-        size = _ANSWER_BYTES + len(answer.payload)
-        more = size if before is None else size - _ANSWER_BYTES - len(before.payload)
+        size = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
+        more = size if before is None else size - _ANSWER_BYTES - len(before.payload) - len(before.output)
         self.kept_bytes += more
         return more
 
     def forget(self, seq: int) -> int:
         """Drop the answer to a call, as if it had none yet. Returns by how many bytes the kept answers shrank."""
-        size = 0 if (answer := self.answers.pop(seq, None)) is None else _ANSWER_BYTES + len(answer.payload)
+        answer = self.answers.pop(seq, None)
+        size = 0 if answer is None else _ANSWER_BYTES + len(answer.payload) + len(answer.output)
         self.kept_bytes -= size
         return size
 
@@ -200,7 +207,7 @@ class Session:
             for seq in candidates(answers, first, last):
                 answer = answers.pop(seq, None)
                 if answer is not None:
-                    dropped_bytes += _ANSWER_BYTES + len(answer.payload)
+                    dropped_bytes += _ANSWER_BYTES + len(answer.payload) + len(answer.output)
             self.acknowledged.add(first, last)
         self.kept_bytes -= dropped_bytes
         return dropped_bytes
@@ -208,7 +215,7 @@ class Session:
     def reply(self, seq: int) -> Reply | None:
         """Return the kept reply to ``seq``, None if there is none."""
         answer = self.answers.get(seq)
-        return None if answer is None else Reply(self.id, seq, answer.outcome, answer.payload)
+        return None if answer is None else Reply(self.id, seq, answer.outcome, answer.payload, answer.output)
 
 
 #: A session, by its id, or a job, by its name.
