@@ -5,10 +5,9 @@ this, and it shows only later, on another machine, as a divergence. So ``check``
 of the user's functions that they use, and looks up in a table of rules what each name stands for.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets, Ray, and strings that contain memory
-addresses. **Possible errors cause a warning** (``NondeterminismWarning``): ``id`` and ``hash``, the identity of a NaN,
+addresses. **Possible errors cause a warning** (``NondeterminismWarning``): ``id``, the identity of a NaN,
 and changes of globals or of a library's settings. Printing and logging are allowed, since they change no state. So are
-the time and random numbers, which the executor takes from the log (``executor.sandbox``). The order of a set needs no
-warning either: a class that may depend on it, or on its process, is **suspected**, and begins replicated by state.
+the time and random numbers, which the executor takes from the log (``executor.sandbox``).
 
 A false alarm is worse than a miss, because replicas also find differences by comparing their states. So the check
 resolves names (globals, imports, and attributes of modules, classes and ``self``), but hardly tracks the flow of data.
@@ -57,8 +56,6 @@ _TAKE_ONLY = ("POP", "STORE", "DELETE", "LIST_", "SET_", "DICT_", "MAP_", "END_"
 #: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that
 #: are loaded already, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures")
-#: Functions for which the order of their argument does not matter.
-_ORDERLESS = frozenset({"all", "any", "frozenset", "len", "max", "min", "set", "sum"})
 #: Functions that print or log a message.
 _WRITERS = frozenset({"print", "debug", "info", "warn", "warning", "error", "exception", "critical", "log"})
 #: How libraries name a function that changes the whole process, such as ``seterr``, ``set_option`` or ``manual_seed``.
@@ -87,7 +84,7 @@ def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> st
         if all(finding.rule.can_run for finding in sure):
             told += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
         raise NotDeterministic(told)
-    for finding in (each for each in found if each.rule is not _ORDER):
+    for finding in found:
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))
     suspects = (each for each in found if each.rule.is_sure or each.rule.may_differ)
@@ -155,8 +152,6 @@ _RULES = (
         concoord_ray.api.ensemble: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False, may_differ=True),
-    Rule("takes a hash, which differs between replicas for strings, bytes and objects",
-         "use zlib.crc32 or hashlib on bytes", "builtins: hash", is_sure=False, may_differ=True),
 )
 _SHOWN = Rule("shows an address, which differs between replicas",
               "show a name or attributes, or give its class a __repr__")
@@ -172,7 +167,6 @@ _IDENTITY = Rule("compares a number or a string by its identity, which arguments
                  "write ==, or math.isnan(...) for a NaN", is_sure=False)
 _ALIAS = Rule("lets an object share its attributes with a dict, which a snapshot would turn into two copies",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
-_ORDER = Rule("depends on the order of a set", "sort it", is_sure=False, may_differ=True)
 # fmt: on
 
 
@@ -424,9 +418,7 @@ class _Function:
     def _check(self, op: str, name: Any) -> None:
         """Report an instruction that breaks a rule without calling anything."""
         stack, top = self._stack, self._stack[-1]
-        if op == "GET_ITER" and self._is_loop():
-            self._order(top)
-        elif op == "IS_OP" and type(top.obj) in (float, str, bytes):
+        if op == "IS_OP" and type(top.obj) in (float, str, bytes):
             self._note(f"... is {top.name or repr(top.obj)}", _IDENTITY)
         elif op == "CONTAINS_OP" and type(stack[-2].obj) is float and math.isnan(stack[-2].obj):
             self._note(f"{stack[-2].name} in ...", _IDENTITY)
@@ -461,8 +453,6 @@ class _Function:
             is_lazy = of.obj.__name__ in _LAZY
             obj = getattr(of.obj, name, None) if is_lazy else vars(of.obj).get(name)
             return self._use(name, obj, is_imported=is_installed(vars(of.obj).get("__file__") or ""))
-        if name == "pop":
-            self._order(of)
         cls = of.obj if isinstance(of.obj, type) else of.kind
         if cls is None or (of.is_of_library and not callable(of.obj) and not hasattr(cls, name)):
             return _Value(name, is_of_library=of.is_of_library)
@@ -493,8 +483,6 @@ class _Function:
             self._note(".remote()", _REMOTE)
         elif any(obj is each for each in (str, repr, ascii, format)):
             self._show(arg)
-        elif any(obj is each for each in (list, tuple, iter, enumerate)):
-            self._order(arg)
         elif obj is next and arg.obj is not None:
             self._note(f"next({arg.name})", _SHARED)
         elif obj is super:
@@ -523,32 +511,14 @@ class _Function:
         is_setter = _SETTER.match(callee.name) or (is_constructor and has_constants and callee.name not in _WRITERS)
         return rest[:1] == ["POP_TOP"] and bool(is_setter) and not is_used
 
-    def _is_loop(self) -> bool:
-        """Return whether the current GET_ITER instruction starts a ``for`` loop, or a list or dict comprehension."""
-        for step in self._steps[self._at + 1 :]:
-            if step.opname.startswith("CALL"):  # Up to Python 3.11 comprehensions are functions.
-                before = [each.argval.co_name for each in self._steps[: self._at] if inspect.iscode(each.argval)]
-                return before[-1:] in (["<listcomp>"], ["<dictcomp>"])
-            if step.opname in ("FOR_ITER", "BUILD_LIST", "BUILD_MAP", "BUILD_SET"):
-                return step.opname != "BUILD_SET"
-        return False
-
-    def _order(self, value: _Value) -> None:
-        """Report iteration over a set, unless the function sorts something or the order cannot affect the result."""
-        is_inner = self._code.co_name in ("<genexpr>", "<listcomp>", "<setcomp>", "<dictcomp>")
-        is_sorted = not {"sort", "sorted"}.isdisjoint(self._code.co_names)
-        if (value.is_set or value.attribute) and not (is_inner or is_sorted or self._is_within(_ORDERLESS)):
-            self._note("items of a set one by one", _ORDER, value.attribute)
-
     def _is_within(self, callees: frozenset[str]) -> bool:
         """Return whether the current instruction computes part of an argument to a function named in ``callees``."""
         return any(each.name in callees for each in self._stack)
 
     def _show(self, value: _Value) -> None:
-        """Report formatting of a set, or of an object whose repr has a memory address, unless printed or logged."""
+        """Report formatting of an object whose repr has a memory address, unless printed or logged."""
         if self._is_within(_WRITERS):
             return
-        self._order(value)
         mro = () if value.kind is None else value.kind.__mro__
         if mro and all(static(mro, name)[0] is object for name in ("__format__", "__str__", "__repr__")):
             self._note(f"the repr of an instance of {mro[0].__qualname__}", _SHOWN)

@@ -38,4 +38,7 @@ and mended by a copy of that state (``replication.divergence``). From then on su
    function (``sandbox_scope``).
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
    ``on_user_code``, that seeds them before each piece of user code. The core itself patches nothing.
+
+**Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
+has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``pickling.set_layouts``).
 """

@@ -1,7 +1,8 @@
 """The sandbox, in which ordinary Python takes its time and its random numbers from the log.
 
-Inside ``with SANDBOX:`` the functions of ``clocks`` and ``randomness`` are replaced. An executor stays inside for its
-whole life. A local ensemble enters for each slot and each read, and leaves the test's process as it found it.
+Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness`` and ``empty_arrays`` are replaced. An executor
+stays inside for its whole life. A local ensemble enters for each slot and each read, and leaves the test's process as
+it found it.
 
 The model is the sandbox of Temporal's TypeScript workflows. It is no defence against hostile code.
 """
@@ -17,6 +18,7 @@ from types import BuiltinFunctionType
 from typing import Any
 
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
+from concoord_ray.executor.empty_arrays import EMPTY_ARRAY_PATCHES
 from concoord_ray.executor.randomness import (
     RANDOM_FUNCTIONS,
     SEEDINGS,
@@ -44,6 +46,8 @@ class Sandbox:
         self._patches: list[Patch] = []
         #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
         self._functions = {**CLOCK_FUNCTIONS, **RANDOM_FUNCTIONS}
+        #: The libraries that have no patches yet, since nobody has imported them.
+        self._libraries = EMPTY_ARRAY_PATCHES.copy()
         #: The ``id`` of each bound method among the patches.
         self._bound: set[int] = set()
         #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
@@ -122,10 +126,16 @@ class Sandbox:
         if modules != self._modules:
             self._modules = modules
             self._add_generators(well_known())
+            self._patches += self._patches_of_new_libraries()
             for method in bound_clocks():
                 if id(method) not in self._bound:
                     self._bound.add(id(method))
                     self._patches.append(bound_clock_patch(method))
+
+    def _patches_of_new_libraries(self) -> list[Patch]:
+        # Another thread may be in the middle of an import.
+        imported = [name for name in self._libraries if hasattr(sys.modules.get(name), "empty_like")]
+        return [patch for name in imported for patch in self._libraries.pop(name)(sys.modules[name])]
 
     def _add_generators(self, found: Iterable[tuple[str, Any]]) -> list[str]:
         """Seed these generators from now on. Returns the places of those that are new."""
@@ -161,6 +171,9 @@ class Sandbox:
         Inside.thread = self._thread
         imported, self._imported = self._imported, []
         self._set_states(states)
+        for patch in self._patches_of_new_libraries():
+            self._patches.append(patch)
+            patch.apply()
         new = self._add_generators([*well_known(), *(each for module in imported for each in share(module))])
         if new and (call := sandboxed_call()) is not None:
             self._seed(call, new)

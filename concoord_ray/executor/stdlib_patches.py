@@ -1,11 +1,11 @@
-"""Replace functions of the standard library that are written in C, and put them back.
+"""Replace functions that are written in C, mostly of the standard library, and put them back.
 
 Assigning to ``time.monotonic`` would not reach a module that has run ``from time import monotonic`` before, and pickle
 would refuse the function that such a module holds. So ``Redirect`` changes the function object itself, which keeps its
 identity and its pickle. The library ``time-machine`` does much the same, but for all threads at once, and neither for
 the monotonic clock nor for entropy.
 
-This is the only module that knows how CPython lays out its objects. It checks the layout before it writes.
+This module knows how CPython lays out a builtin function. It checks the layout before it writes.
 """
 
 from __future__ import annotations
@@ -53,10 +53,11 @@ class Redirect:
 
     def __init__(self, function: Any, replacement: Callable[..., Any]) -> None:
         """Raises RuntimeError if this interpreter's builtin functions are not laid out as in CPython 3.10 to 3.14."""
-        bound_to, fields = function.__self__, _Fields.from_address(id(function) + object.__basicsize__)
-        if BuiltinFunctionType.__basicsize__ != object.__basicsize__ + ctypes.sizeof(fields) or (
-            fields[_SELF] != id(bound_to)
-        ):
+        fields = _Fields.from_address(id(function) + object.__basicsize__)
+        has_known_size = BuiltinFunctionType.__basicsize__ == object.__basicsize__ + ctypes.sizeof(fields)
+        # ``__self__`` would hide the class of a static method, such as ``torch.empty``.
+        bound_to = next((part for part in gc.get_referents(function) if id(part) == fields[_SELF]), None)
+        if not has_known_size or bound_to is None:
             raise RuntimeError(f"{function!r} cannot be replaced in this Python. Use a release build of CPython.")
         name, _, _, docstring = _Definition.from_address(fields[_DEFINITION])
         definition = _Definition(name, _CALL, _ANY_ARGUMENTS, docstring)

@@ -22,6 +22,7 @@ import io
 import sys
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
+from types import CodeType, FunctionType
 from typing import Any
 
 from concoord_ray.pickling.cloudpickle_private import (
@@ -29,11 +30,13 @@ from concoord_ray.pickling.cloudpickle_private import (
     ConvertingUnpickler,
     fill_class,
     make_empty_enum,
+    make_function,
     pickled_name,
 )
 from concoord_ray.pickling.code_versions import Version, sent_version, set_version
 from concoord_ray.pickling.enums import fill_enum, make_enum
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
+from concoord_ray.pickling.set_layouts import order_constants
 from concoord_ray.pickling.values import (
     IMPORTED,
     KNOWN,
@@ -109,6 +112,7 @@ class ClassTable:
             KNOWN: self._known,
             IMPORTED: self._import,
             pickled_name(fill_class): self._fill,
+            pickled_name(make_function): _function_with_ordered_sets,
             **{pickled_name(each): partial(self._make, each) for each in CLASS_ID_POSITION},
         }
 
@@ -236,6 +240,11 @@ class ClassTable:
                 f"executed. If the caller's code is newer, give it to the object first, with concoord.upgrade."
             )
         return value
+
+
+def _function_with_ordered_sets(code: CodeType, *arguments: Any) -> FunctionType:
+    order_constants(code)
+    return make_function(code, *arguments)
 
 
 def package_of(name: str) -> str:

@@ -31,6 +31,8 @@ make_empty_class: Callable[..., Any] = cloudpickle._make_skeleton_class
 make_empty_enum: Callable[..., Any] = cloudpickle._make_skeleton_enum
 #: (name, bound, constraints, covariant, contravariant, class id) -> TypeVar
 make_typevar: Callable[..., Any] = cloudpickle._make_typevar
+#: (bytecode, globals, name, defaults, closure) -> function without attributes
+make_function: Callable[..., FunctionType] = cloudpickle._make_function
 #: (empty class or enum, (attributes, slots)) -> the class, now with its attributes
 fill_class: Callable[..., Any] = cloudpickle._class_setstate
 
@@ -75,7 +77,7 @@ def global_names(code: CodeType) -> Collection[str]:
 
 def copies_function(reduction: Any) -> bool:
     """Return whether the result of ``reducer_override`` is cloudpickle's reduction of a function by value."""
-    return reduction is not NotImplemented and reduction[0] is cloudpickle._make_function
+    return reduction is not NotImplemented and reduction[0] is make_function
 
 
 def with_globals(reduction: Any, namespace: Any) -> Any:

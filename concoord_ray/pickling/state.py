@@ -3,8 +3,8 @@
 Creating an object fails if a snapshot could not hold it (``check``). If a method later adds something unpicklable, the
 snapshot fails with an error that names the object and the attribute (``failure``).
 
-As with every pickle, a snapshot loses the order of a set, and the traceback and context of an exception. A
-user's ``__getstate__`` must change nothing, since not every replica takes snapshots.
+As with every pickle, a snapshot loses the traceback and context of an exception. A user's ``__getstate__`` must change
+nothing, since not every replica takes snapshots.
 """
 
 from __future__ import annotations

@@ -9,12 +9,23 @@ or none, even if the object was created after the state that was recovered.
 
 from __future__ import annotations
 
+import zlib
+
 _SHARED_DIGITS = 16
 
 
 def lineage_of(ensemble: str) -> str:
     """Return the part of an ensemble's id that its whole lineage has."""
     return ensemble[:_SHARED_DIGITS]
+
+
+def hash_seed_of(ensemble: str) -> int:
+    """Return the ``PYTHONHASHSEED`` of an ensemble's executors, so that a string has one hash in all of them.
+
+    The seed follows from the lineage. So it is random, every state has one, and it goes wherever the state goes. It
+    must never be derived otherwise: objects may have stored hashes.
+    """
+    return zlib.crc32(lineage_of(ensemble).encode()) or 1  # 0 would turn off the randomization.
 
 
 def are_related(ensemble: str, other: str) -> bool:

@@ -24,15 +24,20 @@ from concoord_ray.net.frames import Attached, FrameParser, cut, frames
 from concoord_ray.protocol.commands import LARGE_BYTES, encode_message
 from concoord_ray.protocol.execution_marker import SIZE_BYTES, Position, position_in
 from concoord_ray.protocol.executor_messages import READ_BYTES, Execute, ExecutorRequest, ExecutorResponse, Fork
+from concoord_ray.protocol.lineage import hash_seed_of
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryUse, memory_use
 from concoord_ray.roles.process_priority import make_expendable
 
-#: The executor's program. It takes over the replica's ``sys.path``, to find this package and the users' libraries.
+#: The executor's program. Python starts without ``site``, because ``hash_of_none`` must run before all other modules.
+#: The program then takes over the replica's ``sys.path``, to find this package and the users' libraries.
 _PROGRAM = (
-    "import os, sys; os.setpgid(0, 0); sys.path[:] = sys.argv[3:]; "
+    "import os, sys; os.setpgid(0, 0); "
+    "sys.path.append(sys.argv[3]); import hash_of_none; hash_of_none.make_constant(); sys.path.pop(); "
+    "import site; site.main(); sys.path[:] = sys.argv[4:]; "
     "from concoord_ray.executor.process import main; main(int(sys.argv[1]), int(sys.argv[2]))"
 )
+_EXECUTOR_FOLDER = Path(__file__).parents[1] / "executor"
 #: The thread pools of numerical libraries do not survive a fork.
 _ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 #: The signal's name and the innermost frame in a report of ``faulthandler``.
@@ -69,13 +74,13 @@ class ExecutorProcess:
         descriptors = self._other_end.fileno(), self._file
         with CONSOLE.pipe_to(1) as stdout, CONSOLE.pipe_to(2) as stderr:
             self._spawned = subprocess.Popen(
-                [sys.executable, "-u", "-c", _PROGRAM, *map(str, (*descriptors, *sys.path))],
+                [sys.executable, "-u", "-S", "-c", _PROGRAM, *map(str, (*descriptors, _EXECUTOR_FOLDER, *sys.path))],
                 stdin=subprocess.PIPE,
                 stdout=stdout,
                 stderr=stderr,
                 bufsize=0,
                 pass_fds=descriptors,
-                env={**os.environ, **_ONE_THREAD},
+                env={**os.environ, **_ONE_THREAD, "PYTHONHASHSEED": str(hash_seed_of(boot.ensemble))},
             )
         self._other_end.close()
         self.pid = self._spawned.pid

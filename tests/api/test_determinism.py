@@ -58,7 +58,6 @@ from concoord_ray.runtime.methods import in_caller, method_flags
 T = TypeVar("T")
 
 REGISTRY: dict[str, int] = {}
-ALLOWED = frozenset({"a", "b"})
 TOTAL = 0
 log = logging.getLogger(__name__)
 settings = types.SimpleNamespace(level=1)
@@ -213,7 +212,6 @@ def changes_setting(self: Any) -> None:
 
 
 UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
-    (lambda self, x: hash(x), "hash()"),
     (lambda self, x, seen: id(x) in seen, "id()"),
     (lambda self, other: other.work.remote(1), ".remote()"),
     (lambda self: work.remote(), ".remote()"),
@@ -508,84 +506,6 @@ def test_printing_and_logging_are_allowed_even_with_an_address(method: Callable[
     assert found(lambda self: self.log.debug(f"{self}")) == []
 
 
-# The order of sets.
-
-
-def loops(self: Any) -> None:
-    for item in {1, 2, 3}:  # noqa: PLC0208
-        self.add(item)
-
-
-def loops_over_variable(self: Any, items: Any) -> None:
-    seen = set(items)
-    for item in seen:
-        self.add(item)
-
-
-def loops_over_attribute(self: Any, x: Any) -> None:
-    self.members = set(x)
-    self.members |= {x}
-    for item in self.members - {1}:
-        self.add(item)
-
-
-OF_SETS: list[Callable[..., Any]] = [
-    loops,
-    loops_over_variable,
-    loops_over_attribute,
-    lambda self, x: set(x).pop(),
-    lambda self, x: list(set(x)),
-    lambda self, x: tuple({*x}),
-    lambda self, x: [y for y in set(x)],
-    lambda self, x: {y: len(y) for y in set(x)},
-    lambda self, x: next(iter(set(x))),
-    lambda self: [a for a in ALLOWED],
-    lambda self, x: f"{set(x)}",
-]
-
-
-@pytest.mark.parametrize("method", OF_SETS)
-def test_the_order_of_a_set_is_warned_of(method: Callable[..., Any]) -> None:
-    assert found(method) == [("items of a set one by one", False)]
-
-
-def sorts_in_place(self: Any, x: Any) -> Any:
-    items = list(set(x))
-    items.sort()
-    return items
-
-
-def sorts_attribute(self: Any, x: Any) -> Any:
-    self.members = set(x)
-    self.members = self.in_order(self.members)
-    return list(self.members)
-
-
-def assigns_three(self: Any, x: Any) -> Any:
-    _, _, last = set(x), 1, x
-    return list(last)
-
-
-FINE_SETS: list[Callable[..., Any]] = [
-    sorts_in_place,
-    sorts_attribute,
-    assigns_three,
-    lambda self, x: sorted(y for y in set(x) if y),
-    lambda self, x: sorted([y for y in set(x)]),
-    lambda self, x: {y for y in set(x)},
-    lambda self, x: (sum(set(x)), len(set(x)), max([y for y in set(x)]), any(y for y in set(x)), x in ALLOWED),
-    lambda self, x: all(y for z in x for y in set(z)),
-    lambda self, x: frozenset(set(x) - {1}) | {2},
-    lambda self, x: set(itertools.chain(set(x), set(x))),
-    lambda self, x: f"{len(set(x))} {1 in set(x)}",
-]
-
-
-@pytest.mark.parametrize("method", FINE_SETS)
-def test_a_set_without_its_order_is_not_warned_of(method: Callable[..., Any]) -> None:
-    assert found(method) == []
-
-
 # Classes.
 
 
@@ -653,7 +573,6 @@ def test_all_code_that_a_method_reaches_is_read() -> None:
         "Bank.fixed": ["os.getcwdb()"],
         "Bank.guarded": ["time.thread_time()"],
         "Bank.inherited": ["time.process_time()"],
-        "Bank.iterate": ["items of a set one by one"],
         "Bank.now": ["time.process_time_ns()"],
         "Bank.of_class": ["os.getcwd()"],
         "Bank.share": ["Bank.count = ..."],
@@ -667,7 +586,7 @@ class Free:
 
     @concoord.readonly
     def age(self) -> float:
-        hash("x")
+        id("x")
         return self._age()
 
     def _age(self) -> float:
@@ -696,7 +615,7 @@ def test_a_readonly_method_is_read_if_another_method_calls_it() -> None:
         def check(self) -> float:
             return self.age()
 
-    assert {finding.what for finding in findings(Less)} == {"time.process_time()", "hash()"}
+    assert {finding.what for finding in findings(Less)} == {"time.process_time()", "id()"}
 
 
 @dataclasses.dataclass
@@ -805,7 +724,7 @@ class Clock:
         return helper()
 
     def tell(self) -> None:
-        hash(self)
+        id(self)
 
 
 def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
@@ -816,7 +735,7 @@ def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
         f"Clock.look reads a clock of its own process: time.process_time() at {__file__}:{line}. "
         "Use time.monotonic() or time.time().\n"
     )
-    assert "hash" not in str(caught.value)
+    assert "id()" not in str(caught.value)
     assert 'determinism="warn"' in str(caught.value)
 
 
@@ -831,9 +750,9 @@ def test_certain_errors_may_be_warned_of_instead() -> None:
 def test_possible_errors_are_warned_of() -> None:
     class Teller:
         def tell(self) -> None:
-            hash(self)
+            id(self)
 
-    with pytest.warns(NondeterminismWarning, match="Teller.tell takes a hash"):
+    with pytest.warns(NondeterminismWarning, match="Teller.tell asks for an address"):
         concoord.replicated(Teller)
 
 

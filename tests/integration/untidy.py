@@ -73,7 +73,6 @@ class Message(Untidy):
 class Scheduler(Untidy):
     """Its callers learn the owners only by a read."""
 
-    differs = True
     shape = staticmethod(len)
 
     def __init__(self):
@@ -88,8 +87,9 @@ class Scheduler(Untidy):
         return self.owner
 
 
-#: Two fresh processes may give objects the same addresses. They do not if they make them in the order of this set.
-SEATS = {f"{word}{n}" for word in WORDS for n in range(30)}
+#: Two fresh processes may give objects the same addresses. They do not if they make them in the order of this set,
+#: since ``...`` hashes by an address that the system draws at random.
+SEATS = {(f"{word}{n}", ...) for word in WORDS for n in range(30)}
 
 
 class Seat:
@@ -104,7 +104,7 @@ class Theatre(Untidy):
     shape = staticmethod(len)
 
     def __init__(self):
-        self.rows, self.sold = [{Seat(number) for number in SEATS}], []
+        self.rows, self.sold = [{Seat(number) for number, _ in SEATS}], []
 
     def step(self, n):
         self.sold.append(self.rows[0].pop())

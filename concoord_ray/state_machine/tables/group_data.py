@@ -5,7 +5,8 @@ The data are a series of pickles that share one memo:
 1. (instances by object id, guard queues by object id, targets of inbound references), and then the
    ``Record.caches`` by object id, if there are any;
 2. any number of (object, attributes), if ``_OutOfOrder`` wrote the data;
-3. the instances of deleted objects that are still referred to, by object id.
+3. the instances of deleted objects that are still referred to, by object id;
+4. the layouts of the sets in all of these (``pickling.set_layouts``).
 
 Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
 way are the **exports** of the ``Code``. A reference is one of:
@@ -41,6 +42,7 @@ from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.pickling.code_versions import PYTHON, CommandCache, LruCache, OtherPython
+from concoord_ray.pickling.set_layouts import SetRecorder, load_layouts
 from concoord_ray.pickling.state import (
     DroppingPickler,
     StatePickler,
@@ -171,6 +173,8 @@ class _DataPickler(StatePickler):
 
     def __init__(self, writer: Writer) -> None:
         self._output = _Output()
+        self._sets = SetRecorder()
+        self.persistent_id = self._hook_for_every_value()
         super().__init__(self._output)
         self._writer = writer
         self._runs_to_restore: dict[type, bool] = {}
@@ -188,6 +192,9 @@ class _DataPickler(StatePickler):
         self.through_primitives: set[int] = set()
         self.classes: list[type] = []
 
+    def _hook_for_every_value(self) -> Callable[[Any], Any]:
+        return self._sets.note
+
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
         self._output.data, self._output.object_id = ChunkedBytes(), next(iter(group.objects))
@@ -198,7 +205,9 @@ class _DataPickler(StatePickler):
         try:
             self.dump(value)
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
+            self._sets.dump_layouts(self)
         finally:
+            self._sets.clear()
             self.memo: Any = {}  # ``clear_memo`` would take as long as for the largest group so far.
             self._memories.clear()
         return self._output.data
@@ -282,8 +291,12 @@ class _CollectionPickler(_DataPickler):
     ``reducer_override`` never sees these types, so this class uses ``persistent_id``, which is three times as slow.
     """
 
-    def persistent_id(self, obj: Any) -> Any:
-        return self._reference(identity(obj)) if identity(obj) in self.exports else None
+    @override
+    def _hook_for_every_value(self) -> Callable[[Any], Any]:
+        return self._refer_or_note
+
+    def _refer_or_note(self, obj: Any) -> Any:
+        return self._reference(identity(obj)) if identity(obj) in self.exports else self._sets.note(obj)
 
 
 class _OutOfOrder(_CollectionPickler):
@@ -357,9 +370,16 @@ class _StoredCodePickler(StatePickler):
     """
 
     def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
+        self._sets = SetRecorder()
+        self.persistent_id = self._sets.note
         super().__init__(file)
         self.restores_itself = False
         self._is_of_group = is_of_group
+
+    def write(self, code: Code) -> None:
+        """Write what ``Library.load`` reads."""
+        self.dump((code.cls, list(code.classes.values())))
+        self._sets.dump_layouts(self)
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -615,7 +635,7 @@ class Writer:
         file = ChunkedBytes()
         pickler = _DroppingCode(self.dropped, file, is_of_group) if drops else _StoredCodePickler(file, is_of_group)
         with deep_stack(), saving(self.effects):
-            pickler.dump((code.cls, list(code.classes.values())))
+            pickler.write(code)
         if pickler.restores_itself and not drops:
             ClassTable({}).load(bytes(file))
         return bytes(file)
@@ -762,6 +782,7 @@ class Reader:
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
+        load_layouts(unpickler)
         for each in _made_by(unpickler) if self._new_ids else ():
             if issubclass(type(each), (Primitive, Waiter)):
                 object.__setattr__(each, "object_id", self._new_ids.get(each.object_id, self._object_id))

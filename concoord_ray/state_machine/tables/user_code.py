@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import enum
 import gc
+import io
 import operator
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -41,7 +42,9 @@ from concoord_ray.pickling.code_versions import (
     version_of,
 )
 from concoord_ray.pickling.digest import PLAIN, digest, is_iterator
+from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.state import StatePickler
+from concoord_ray.pickling.values import Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
@@ -70,7 +73,8 @@ class StoredCode(msgspec.Struct, frozen=True):
     id: bytes
     #: "module:Class".
     full_name: str
-    #: The pickle of (the class, the list of all classes in ``Code.classes``). Empty until a snapshot is taken.
+    #: The pickle of (the class, the list of all classes in ``Code.classes``), and that of the layouts of their sets.
+    #: Empty until a snapshot is taken.
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
@@ -268,7 +272,10 @@ class Library:
             stored = code.stored
             if not code.is_runnable:
                 raise OtherPython(code.origin, stored.python or (), stored.full_name)
-            code.set(*ClassTable(self.by_id).load(stored.pickled))
+            unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).makers)
+            cls, classes = unpickler.load()
+            load_layouts(unpickler)
+            code.set(cls, classes)
             self._add_classes(code)
         return code
 

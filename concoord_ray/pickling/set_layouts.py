@@ -1,0 +1,283 @@
+"""Pickle the layouts of sets, so that a restored set iterates and pops as the original does, now and later.
+
+The order of a set follows from its hash table: its size, which slot has which member, which slots have had one, and
+where ``pop`` has stopped. Pickle keeps only the members. So a replica that was restored from a snapshot would pop other
+members than one that has executed the whole log, even with the same hash seed.
+
+A pickle of replicated state is therefore followed by a second one, with the **layout** of each set and frozenset in it.
+Python has no interface for that, so this module reads and writes the table as ``setobject.h`` declares it.
+
+**A layout only moves a set's own members.** No reference count changes, and the set gets its old table back unless
+every member is found in the new one. That happens under another hash seed or Python, and to members that hash by their
+address. The set then stays as pickle has built it, which is the same on all replicas that load these bytes. So do all
+sets if this Python fails the self-test.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import sys
+from array import array
+from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import compress, count, repeat
+from types import CodeType
+from typing import Any, NamedTuple
+
+from concoord_ray.runtime.safe_repr import identity
+
+logger = logging.getLogger(__name__)
+
+#: What a slot has. A deleted slot has had a member: searches go on past it, and it counts towards the next resize.
+_EMPTY, _MEMBER, _DELETED = range(3)
+#: A table of this many slots is inside the set itself.
+_SMALL_SLOTS = 8
+#: A slot is two words: the address of its member, and that member's hash.
+_WORD = "l"
+_SLOT_BYTES = 2 * ctypes.sizeof(ctypes.c_ssize_t)
+_HASH_OF_DELETED = -1
+
+_allocate = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("PyMem_Malloc", ctypes.pythonapi))
+_free = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("PyMem_Free", ctypes.pythonapi))
+
+#: The members in the order of their slots; ``_EMPTY``, ``_MEMBER`` or ``_DELETED`` for each slot; and the finger.
+_Layout = tuple[list[Any], bytes, int]
+
+
+class SetRecorder:
+    """Notes the sets that a pickler meets, and then pickles their layouts."""
+
+    def __init__(self) -> None:
+        self._met: list[Any] = []
+        #: The pickler's ``persistent_id``, which is the only hook that sees a set. A function in Python would make all
+        #: pickling three times as slow.
+        self.note: Callable[[Any], None] = self._met.append
+
+    def dump_layouts(self, pickler: Any) -> None:
+        """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""
+        sets = _sets_among(self._met) if _can_read_tables() else []
+        pickler.dump([(a_set, _layout_of(a_set)) for a_set in sets if _has_history(a_set)])
+
+    def clear(self) -> None:
+        """Forget all that was noted."""
+        self._met.clear()
+
+
+def load_layouts(unpickler: Any) -> None:
+    """Read what ``dump_layouts`` has written, and give the sets that ``unpickler`` has made their layouts."""
+    if not _can_read_tables():
+        return
+    try:
+        layouts = unpickler.load()
+    except EOFError:
+        # Release 0.4.0 wrote no layouts. Each replica had its own seed, and pickled the members in its own order.
+        for a_set in _sets_among(list(unpickler.memo.copy().values())):
+            _rebuild(a_set, hash)
+    else:
+        for a_set, layout in layouts:
+            if issubclass(type(a_set), (set, frozenset)):  # A subclass may be pickled as something else.
+                _arrange(a_set, layout)
+
+
+def order_constants(code: CodeType) -> None:
+    """Give the set literals of new bytecode, as in ``for name in {"a", "b"}``, a layout that depends on nothing else.
+
+    Python rebuilds such a constant or not, depending on which strings the process happens to have interned.
+    """
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            order_constants(constant)
+        elif type(constant) is frozenset and _can_read_tables():
+            _rebuild(constant, repr)
+
+
+def _sets_among(objects: list[Any]) -> list[Any]:
+    """Return the sets and frozensets, each once. No Python code runs for the other objects, which may be millions."""
+    set_types = {kind for kind in set(map(type, objects)) if issubclass(kind, (set, frozenset))}
+    if not set_types:
+        return []
+    sets = compress(objects, map(set_types.__contains__, map(type, objects)))
+    return list({identity(a_set): a_set for a_set in sets}.values())
+
+
+def _base_of(a_set: Any) -> Any:
+    """Return the builtin class whose methods to call, so that those of a subclass do not run."""
+    return set if issubclass(type(a_set), set) else frozenset
+
+
+# Layouts.
+
+
+def _has_history(a_set: Any) -> bool:
+    """Return whether a set may have another layout than a new set with the same members."""
+    fields = _fields_of(a_set)
+    return bool(fields.fill > 1 or fields.fill != fields.used or fields.mask >= _SMALL_SLOTS or fields.finger)
+
+
+def _layout_of(a_set: Any) -> _Layout:
+    table = _read_table(a_set)
+    states = {0: _EMPTY, _deleted_marker(): _DELETED}
+    slots = bytes(map(states.get, table.words[::2], repeat(_MEMBER)))
+    return list(_base_of(a_set).__iter__(a_set)), slots, table.finger
+
+
+def _rebuild(a_set: Any, sort_key: Callable[[Any], Any]) -> None:
+    """Give a set the layout that it would have if its members had been added in sorted order."""
+    members = sorted(_base_of(a_set).__iter__(a_set), key=sort_key)
+    _arrange(a_set, _layout_of(set(members)))
+
+
+def _arrange(a_set: Any, layout: _Layout) -> None:
+    """Give a set a layout, unless that has other members, or a member could not be found in it."""
+    listed, slots, finger = layout
+    members = _own_members(a_set, listed)
+    if members is None or not _is_table(slots, len(members)):
+        return
+    words = array(_WORD, bytes(len(slots) * _SLOT_BYTES))
+    for slot, member in zip(_slots_with(_MEMBER, slots), members, strict=True):
+        words[2 * slot] = identity(member)
+        words[2 * slot + 1] = hash(member)
+    for slot in _slots_with(_DELETED, slots):
+        words[2 * slot] = _deleted_marker()
+        words[2 * slot + 1] = _HASH_OF_DELETED
+    before = _read_table(a_set)
+    _write_table(a_set, _Table(words, len(slots) - slots.count(_EMPTY), finger))
+    is_sound = False
+    try:
+        is_sound = _base_of(a_set).issuperset(a_set, members)
+    finally:
+        if not is_sound:
+            _write_table(a_set, before)
+
+
+def _slots_with(state: int, slots: bytes) -> Iterator[int]:
+    """Return the indexes of the slots in this state, without running Python code for the others."""
+    is_wanted = bytearray(256)
+    is_wanted[state] = True
+    return compress(count(), slots.translate(is_wanted))
+
+
+def _own_members(a_set: Any, listed: list[Any]) -> list[Any] | None:
+    """Return all of a set's members in the order of the equal ones in ``listed``; None if ``listed`` has others.
+
+    Pickle makes a new object each time that it reads a number, so ``listed`` does not have the very same objects.
+    """
+    base = _base_of(a_set)
+    if len(listed) != base.__len__(a_set):
+        return None
+    own = {member: member for member in base.__iter__(a_set)}
+    try:
+        return list(map(own.pop, listed))
+    except KeyError:
+        return None
+
+
+def _is_table(slots: bytes, n_members: int) -> bool:
+    """Return whether Python can work with these slots. Without an empty one, a search would never end."""
+    has_valid_size = len(slots) >= _SMALL_SLOTS and len(slots).bit_count() == 1
+    return has_valid_size and _EMPTY in slots and slots.count(_MEMBER) == n_members
+
+
+# CPython's tables.
+
+
+class _Fields(ctypes.Structure):
+    """A ``PySetObject`` after its header."""
+
+    _fields_ = (
+        ("fill", ctypes.c_ssize_t),
+        ("used", ctypes.c_ssize_t),
+        ("mask", ctypes.c_ssize_t),
+        ("table", ctypes.c_void_p),
+        ("hash", ctypes.c_ssize_t),
+        ("finger", ctypes.c_ssize_t),
+        ("smalltable", ctypes.c_char * (_SMALL_SLOTS * _SLOT_BYTES)),
+        ("weakreflist", ctypes.c_void_p),
+    )
+
+
+class _Table(NamedTuple):
+    """A copy of a set's table. It has the addresses of the members, and does not keep them alive."""
+
+    words: array[int]
+    #: The number of slots that are not empty.
+    fill: int
+    #: The slot at which ``pop`` begins to search.
+    finger: int
+
+
+def _fields_of(a_set: Any) -> _Fields:
+    return _Fields.from_address(identity(a_set) + object.__basicsize__)
+
+
+def _small_table_of(fields: _Fields) -> int:
+    return ctypes.addressof(fields) + _Fields.smalltable.offset
+
+
+def _read_table(a_set: Any) -> _Table:
+    fields = _fields_of(a_set)
+    memory = ctypes.string_at(fields.table, (fields.mask + 1) * _SLOT_BYTES)
+    return _Table(array(_WORD, memory), fields.fill, fields.finger)
+
+
+def _write_table(a_set: Any, table: _Table) -> None:
+    """Replace a set's table by one that has the very same members."""
+    fields = _fields_of(a_set)
+    n_slots = len(table.words) // 2
+    small_table = _small_table_of(fields)
+    old_table = fields.table
+    new_table = small_table if n_slots == _SMALL_SLOTS else _allocate(n_slots * _SLOT_BYTES)
+    if not new_table:
+        raise MemoryError
+    memory = (ctypes.c_char * (n_slots * _SLOT_BYTES)).from_address(new_table)
+    # These statements call no function, so neither the garbage collector nor a thread sees half of the change.
+    memory.raw = table.words  # type: ignore[assignment]  # It takes any buffer.
+    fields.table = new_table
+    fields.mask = n_slots - 1
+    fields.fill = table.fill
+    fields.finger = table.finger
+    if old_table != small_table:
+        _free(old_table)
+
+
+@cache
+def _deleted_marker() -> int:
+    """Return the address that Python writes into a deleted slot."""
+    probe = {0}
+    probe.remove(0)
+    return _read_table(probe).words[0]
+
+
+@cache
+def _can_read_tables() -> bool:
+    """Test that this Python's sets are as this module expects. The test writes only after all reading has succeeded."""
+    if _has_known_fields() and _repeats_a_history():
+        return True
+    logger.warning("snapshots cannot keep the order of sets in this Python, so sort a set where its order matters")
+    return False
+
+
+def _has_known_fields() -> bool:
+    is_usual_build = sys.implementation.name == "cpython" and "t" not in sys.abiflags  # Not free-threaded.
+    has_known_size = set.__basicsize__ == object.__basicsize__ + ctypes.sizeof(_Fields)
+    if not (is_usual_build and has_known_size and 2 * array(_WORD).itemsize == _SLOT_BYTES):
+        return False
+    probe = {1, 2, 5}
+    probe.pop()
+    fields = _fields_of(probe)
+    if (fields.fill, fields.used, fields.mask, fields.finger, fields.table) != (3, 2, 7, 2, _small_table_of(fields)):
+        return False
+    return _read_table(probe).words[3:6].tolist() == [_HASH_OF_DELETED, identity(2), 2]
+
+
+def _repeats_a_history() -> bool:
+    original = set(range(0, 4000, 40))
+    for _ in range(50):
+        original.add(original.pop() + 7)
+    copy = set(list(original))  # noqa: C414  # As pickle builds it.
+    _arrange(copy, _layout_of(original))
+    for a_set in (original, copy):
+        for number in range(200):
+            a_set.update((a_set.pop() + 64, -number))
+    return list(copy) == list(original)
