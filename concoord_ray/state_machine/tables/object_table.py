@@ -250,6 +250,7 @@ class ObjectTable:
             check(record.instance, by_identity(others))
             if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
                 record.code.check_variables(record.instance)
+            record.code.shared.check(context, "__init__", self._effects.time_ns)
             return record.info
 
         info = run(context, construct)
@@ -415,6 +416,8 @@ class ObjectTable:
         result = bound(*positional, **keywords)
         if type(result) is CoroutineType:
             result = completed(result)
+        if record.code.shared.unchanged and not flags & _READONLY:
+            record.code.shared.check(context, method, self._effects.time_ns)
         if method in OPERATORS:
             return _sendable(record.instance, method, result)
         return value(result, self._reachable(record, given)) if given and flags & _READONLY else result

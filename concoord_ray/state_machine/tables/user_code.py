@@ -52,6 +52,7 @@ from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.methods import functions
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.signatures import with_shipped_methods
+from concoord_ray.state_machine.tables.shared_values import SharedValues
 
 #: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
@@ -96,7 +97,7 @@ class StoredCode(msgspec.Struct, frozen=True):
 class Code:
     """A class with all the code that it uses. ``cls`` is None until the class is unpickled."""
 
-    __slots__ = ("classes", "cls", "exports", "id", "interface", "is_shipped", "names", "stored", "users")
+    __slots__ = ("classes", "cls", "exports", "id", "interface", "is_shipped", "names", "shared", "stored", "users")
 
     def __init__(self, stored: StoredCode) -> None:
         self.id = stored.id
@@ -111,6 +112,7 @@ class Code:
         self.interface: tuple[_Interface, _Interface] | None = None
         #: The last copy of a state has found these, and the next can use them if no variable has changed.
         self.exports: Exports | None = None
+        self.shared = SharedValues({})
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -171,6 +173,10 @@ class Code:
         self.classes = {version_of(each).id: each for each in classes}
         self.names = {version_of(each).full_name: each for each in reversed(self.classes.values())}
         self.names.pop("", None)
+        parts = Parts(self.classes.values(), has_items=False)
+        # A name with a slash is a cache's. A variable that had changed before a snapshot has had its warning.
+        watched = (name for name in parts.setters if "/" not in name and name not in self.stored.changed)
+        self.shared = SharedValues({name: parts.values[name] for name in watched})
 
 
 def state_in_code(where: str, value: Any) -> TypeError:

@@ -1,0 +1,77 @@
+"""Warn once when a method changes a value that all objects of its class share.
+
+With ``def __init__(self, items=[])``, ``items = []`` in the class body or ``self.config = DEFAULTS``, each Ray actor
+has its own list or dict, since it has its own process. Replicated objects share one, as plain Python objects do.
+
+Nothing here is part of the replicated state. Every replica looks, and the warning is output like any other, so it shows
+once (``protocol.output``).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from enum import Enum
+from itertools import islice
+from typing import Any
+
+from concoord_ray.pickling.code_versions import sent_version
+from concoord_ray.pickling.digest import digest
+from concoord_ray.runtime.context import CallContext
+
+#: The values are compared after this many calls of each method, and from then on at most once in the interval.
+_FIRST_CALLS = 3
+_INTERVAL_NS = 1_000_000_000
+#: The work of a comparison is bounded: it covers so many variables, and so many values in each.
+_MOST_VARIABLES = 64
+_BUDGET = 200
+_CONTAINERS = (list, dict, set, deque, bytearray)
+
+
+class SharedValues:
+    """The mutable variables of one class and its helpers that no method has been seen to change."""
+
+    def __init__(self, variables: Mapping[str, Any]) -> None:
+        """``variables`` has the values by the names that ``user_code.Parts`` gives them."""
+        mutable = ((name, value) for name, value in variables.items() if _is_watched(value))
+        #: Each value with its first digest. While this is empty, calls need not call ``check``.
+        self.unchanged = {name: (value, _digest(value)) for name, value in islice(mutable, _MOST_VARIABLES)}
+        self._calls: Counter[str] = Counter()
+        self._next_check_ns = 0
+
+    def check(self, call: CallContext, method: str, time_ns: int) -> None:
+        """After a call, warn its caller of the values that have changed, unless they were compared a moment ago."""
+        if self._calls[method] < _FIRST_CALLS:
+            self._calls[method] += 1
+        elif time_ns < self._next_check_ns:
+            return
+        self._next_check_ns = time_ns + _INTERVAL_NS
+        for name, (value, first_digest) in list(self.unchanged.items()):
+            if _digest(value) != first_digest:
+                del self.unchanged[name]
+                call.effects.take_output(call, _warning(name).encode(), is_stderr=True)
+
+
+def _is_watched(value: Any) -> bool:
+    """Leave out the objects of libraries: a logger or a pattern changes by itself, and nobody minds."""
+    kind = type(value)
+    return issubclass(kind, _CONTAINERS) or (sent_version(kind) is not None and not issubclass(kind, Enum))
+
+
+def _digest(value: Any) -> bytes:
+    return digest(value, budget=_BUDGET, seed=0)
+
+
+def _warning(name: str) -> str:
+    module, _, path = name.rstrip("'").partition(":")
+    if path.endswith(")"):
+        function, _, variable = path.removesuffix(")").partition("(")
+        what = f"the default or outer variable {variable!r} of {function}"
+    elif "." in path:
+        what = f"the attribute {path}"
+    else:
+        what = f"the global {path!r} of the module {module}"
+    return (
+        f"Warning: a method has changed {what}. All objects of this class share that value, while each Ray actor would "
+        f"have its own. Unless they should share it, create or copy it in __init__.\n"
+    )
