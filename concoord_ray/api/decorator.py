@@ -86,7 +86,7 @@ from concoord_ray.pickling.code_versions import (
     version_of,
 )
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
-from concoord_ray.pickling.state import named
+from concoord_ray.pickling.state import named, unloadable_variable
 from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import (
@@ -220,8 +220,14 @@ class ReplicatedClass(Generic[P, H_co]):
     def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> H_co:
         _warn_of_libraries(connection, self._cls)
         connection.client.tracker.note_task(creation.owner)
-        with _advising_take_over(connection):
-            info: ObjectInfo = connection.client.call(_for(connection, creation))
+        try:
+            with _advising_take_over(connection):
+                info: ObjectInfo = connection.client.call(_for(connection, creation))
+        except RecursionError as error:
+            # A ``__getattr__`` that wraps another object does this when it is unpickled, as in a bar of tqdm's.
+            if (explained := unloadable_variable(self._cls)) is None:
+                raise
+            raise explained from error
         return self._handle(connection, creation, info, texts)
 
     def _spread(self, creation: Create, texts: dict[str, str]) -> H_co:

@@ -523,18 +523,9 @@ def required_packages(cls: type) -> set[str]:
     return {module.partition(".")[0] for module in modules} - {PACKAGE, ""}
 
 
-def where_used(cls: type, thing: Any) -> str:
-    """Return words for an error message that name the attribute or global by which a class refers to ``thing``."""
-    for vertex in _Graph(cls).vertices:
-        if type(vertex) is FunctionType:
-            found = [name for name, value in variables_of(vertex).globals.items() if value is thing]
-            if found:
-                return f"the global {found[0]!r}, which {vertex.__qualname__} uses,"
-        else:
-            found = [name for name, member in getattr(vertex, "__dict__", {}).items() if member is thing]
-            if found:
-                return f"the attribute {vertex.__qualname__}.{found[0]}"
-    return f"an object of {type(thing).__qualname__}"
+def code_used_by(cls: type) -> list[Any]:
+    """Return a class, and all classes and functions that it uses and that are sent by value."""
+    return _Graph(cls).vertices
 
 
 # The parts of a class or function that are hashed for its version.

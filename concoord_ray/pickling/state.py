@@ -17,26 +17,29 @@ import sys
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
-from types import FunctionType, ModuleType
+from itertools import chain, islice
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from typing_extensions import override
 
 from concoord_ray.pickling.aliasing import Memories, reducers
 from concoord_ray.pickling.class_resolution import ClassTable
-from concoord_ray.pickling.cloudpickle_private import REDUCERS, slot_names
+from concoord_ray.pickling.cloudpickle_private import REDUCERS
 from concoord_ray.pickling.code_versions import Version, fields_of, sent_version
-from concoord_ray.pickling.values import CodePickler, Unpickler, came_by_value
+from concoord_ray.pickling.digest import PLAIN
+from concoord_ray.pickling.paths import came_by_value, parts_of, path_to, variables_used_by
+from concoord_ray.pickling.values import SENT_WITH_CLASS, CodePickler, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.limits import or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
 _OURS = __name__.partition(".")[0] + "."
-#: An error shows this many characters from each end of a long path to an attribute.
-_SHOWN_CHARACTERS = 100
+#: The search for a part that cannot be unpickled goes so deep, and tries so many parts at each level.
+_SEARCHED_LEVELS = 5
+_SEARCHED_PARTS = 200
 
 #: The methods that unpickling may call on any object.
 _RESTORING = (
@@ -210,15 +213,71 @@ def fault_of(instance: Any, others: dict[int, Any], *, has_ours: bool = False, p
     except BaseException as error:  # User code may raise anything.
         if is_too_deep(error):
             return Fault("self is nested too deeply", is_depth=True)
-        path = place or _path(instance, pickler.last)
+        path = place or path_to(instance, pickler.last)
         return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {summary_of(error)}", path)
     try:
-        Unpickler(file.reader(), {**ClassTable({}).makers(), (__name__, _cut.__name__): pickler.cut.__getitem__}).load()
+        pickler.load(file)
     except MemoryError:
         raise
     except BaseException as error:  # User code, as above.
-        text = f"self ({type_name(type(instance))}) can be pickled, but not unpickled: {summary_of(error)}"
-        return Fault(f"{text}; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes")
+        path, culprit = _unloadable_part(instance, others, has_ours=has_ours)
+        text = f"{place or path} ({type_name(type(culprit))}) can be pickled, but not unpickled: {summary_of(error)}"
+        if culprit is instance:
+            text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
+        return Fault(text, place or path)
+    return None
+
+
+def _unloadable_part(instance: Any, others: dict[int, Any], *, has_ours: bool) -> tuple[str, Any]:
+    """Return the path to the part of an object that cannot be unpickled, and that part. It may be the object itself.
+
+    The search stops at an object of a library, such as a progress bar, whose insides would mean nothing to its user.
+    """
+    path = "self"
+    culprit = instance
+    for _ in range(_SEARCHED_LEVELS):
+        others = others | by_identity([culprit])  # Otherwise a part that refers back to it would fail too.
+        parts = islice(_parts_to_try(culprit, others), _SEARCHED_PARTS)
+        found = next(((name, part) for name, part in parts if _fails_to_load(part, others, has_ours=has_ours)), None)
+        if found is None:
+            break
+        accessor, culprit = found
+        path += accessor
+        if not came_by_value(type(culprit)) and not _is_known(type(culprit).__module__):
+            break
+    return path, culprit
+
+
+def _parts_to_try(parent: Any, others: dict[int, Any]) -> Iterator[tuple[str, Any]]:
+    for accessor, part in parts_of(parent):
+        if identity(part) not in others and identity(type(part)) not in PLAIN:
+            yield accessor, part
+
+
+def _fails_to_load(value: Any, others: dict[int, Any], *, has_ours: bool = False) -> bool:
+    """Return whether a value can be pickled alone, but not unpickled."""
+    file = ChunkedBytes()
+    pickler = _Excerpt(file, value, others, has_ours=has_ours)
+    is_pickled = False
+    try:
+        pickler.dump(value)
+        is_pickled = True
+        pickler.load(file)
+    except MemoryError:
+        raise
+    except BaseException:  # User code may raise anything.
+        return is_pickled
+    return False
+
+
+def unloadable_variable(cls: type) -> TypeError | None:
+    """Return an error that names a variable of a class that can be pickled, but not unpickled; None if it has none."""
+    for variable in variables_used_by(cls):
+        if not isinstance(variable.value, (type, *_IN_PYTHON)) and _fails_to_load(variable.value, {}):
+            return TypeError(
+                f"The class {cls.__qualname__} cannot go to replicas: {variable.description} is a "
+                f"{type_name(type(variable.value))}, which can be pickled, but not unpickled. {SENT_WITH_CLASS}"
+            )
     return None
 
 
@@ -296,52 +355,13 @@ class _Excerpt(StatePickler):
         self.last = obj
         return super().reducer_override(obj)
 
+    def load(self, file: ChunkedBytes) -> None:
+        """Unpickle what was written to ``file``, to see whether that raises."""
+        Unpickler(file.reader(), {**ClassTable({}).makers(), (__name__, _cut.__name__): self.cut.__getitem__}).load()
+
 
 def _cut(index: int) -> Any:
     raise pickle.UnpicklingError(f"part {index} is stored separately, and cannot be unpickled alone")
-
-
-def _path(instance: Any, culprit: Any) -> str:
-    """Return the shortest expression that leads from an object to ``culprit``, such as "self.jobs[3]"; else "self"."""
-    seen = {identity(instance)}
-    todo: deque[tuple[str, Any]] = deque([("self", instance), ("type(self)", type(instance))])
-    while todo:
-        path, parent = todo.popleft()
-        if parent is culprit:
-            return (
-                path
-                if len(path) <= 2 * _SHOWN_CHARACTERS
-                else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
-            )
-        for name, part in _parts(parent):
-            if identity(part) not in seen:
-                seen.add(identity(part))
-                todo.append((path + name, part))
-    return "self"
-
-
-def _parts(parent: Any) -> Iterator[tuple[str, Any]]:
-    """Yield (accessor, value) for all that an object refers to, such as (".jobs", []). Runs no user code."""
-    kind = type(parent)
-    if issubclass(kind, dict):
-        for key, value in dict.items(parent):
-            yield (f"[{key!r}]" if type(key) in PLAIN_TYPES else f"[<{type_name(type(key))}>]"), value
-            yield ".keys()", key
-    for base in (list, tuple, deque, set, frozenset):
-        if issubclass(kind, base):
-            items = enumerate(base.__iter__(parent))
-            yield from ((f"[{index}]" if hasattr(base, "index") else "{...}", value) for index, value in items)
-    if kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):  # It may wrap another iterator.
-        yield from (("", value) for value in gc.get_referents(parent) if hasattr(type(value), "__next__"))
-    if kind is FunctionType:
-        for name, cell in zip(parent.__code__.co_freevars, parent.__closure__ or (), strict=True):
-            yield from ((f".<{name}>", value) for value in gc.get_referents(cell))
-    if came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType:
-        with contextlib.suppress(AttributeError):  # It has no ``__dict__``.
-            yield from ((f".{name}", value) for name, value in object.__getattribute__(parent, "__dict__").items())
-    for name in slot_names(kind):
-        with contextlib.suppress(AttributeError):  # Not set.
-            yield f".{name}", object.__getattribute__(parent, name)
 
 
 def runs_to_restore(obj: Any) -> bool:

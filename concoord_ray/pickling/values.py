@@ -43,7 +43,6 @@ from concoord_ray.pickling.cloudpickle_private import (
     ConvertingUnpickler,
     copies_function,
     fill_class,
-    has_class_id,
     import_module,
     make_empty_class,
     make_empty_enum,
@@ -72,9 +71,9 @@ from concoord_ray.pickling.code_versions import (
     set_version,
     used_part,
     version_of,
-    where_used,
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
+from concoord_ray.pickling.paths import where_used
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.tracebacks import has_source, with_source
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
@@ -368,6 +367,12 @@ _MAX_CACHED_CLASS_BYTES = 1 << 16
 _encoded_classes: WeakKeyDictionary[type, tuple[Version, bytes]] = WeakKeyDictionary()
 
 
+SENT_WITH_CLASS = (
+    "A class is sent with all that it uses of your own modules. Pass the method just the values that it needs, or "
+    "create that object where it is used."
+)
+
+
 def encode_class(cls: type) -> bytes:
     """Pickle a class as it is now, with all classes that it uses.
 
@@ -381,9 +386,8 @@ def encode_class(cls: type) -> bytes:
         raise
     except Exception as error:  # Whatever a user's type raises when it is pickled.
         raise TypeError(
-            f"The class {cls.__qualname__} cannot go to replicas, since {where_used(cls, pickler.last)} cannot be "
-            f"pickled: {type(error).__name__}: {text_of(error)}. Create it where it is used, or leave it out of the "
-            f"class."
+            f"The class {cls.__qualname__} cannot go to replicas: {where_used(cls, pickler.last)}, which cannot be "
+            f"pickled ({type(error).__name__}: {text_of(error)}). {SENT_WITH_CLASS}"
         ) from error
     if goes_by_value(cls):
         _encoded_classes[cls] = version_of(cls), buffer.getvalue()
@@ -531,11 +535,6 @@ def version_from(sent: Any) -> Version:
     A class that plain cloudpickle has pickled has only a random id, which gives a version without a name.
     """
     return Version(*sent) if type(sent) is tuple else Version(sent, "")
-
-
-def came_by_value(cls: type) -> bool:
-    """Return whether this process has received or sent a class by value."""
-    return sent_version(cls) is not None or has_class_id(cls)
 
 
 class OwnTypes:

@@ -470,16 +470,53 @@ class Shop:
 @pytest.mark.parametrize(
     ("source", "told"),
     [
-        ("class A:\n    lock = LOCK", "the attribute A.lock"),
-        ("class A:\n    def f(self): return LOCK", "the global 'LOCK', which A.f uses,"),
-        ("class A:\n    locks = [LOCK]", "an object of lock"),
+        ("class A:\n    lock = LOCK", "the attribute A.lock of the module"),
+        ("class A:\n    def f(self): return LOCK", ", which A.f uses, is a _thread.lock"),
+        ("class A:\n    locks = [LOCK]", "has a _thread.lock at A.locks[0]"),
+        ("class A:\n    def f(self, locks={'a': LOCK}): pass", "A.f has a _thread.lock at locks['a']"),
     ],
 )
 def test_the_error_for_a_class_that_cannot_be_pickled_names_the_cause(load: Load, source: str, told: str) -> None:
     module = load(f"import threading\nLOCK = threading.Lock()\n{source}")
-    with pytest.raises(TypeError, match=r"The class A cannot go to replicas, since .* cannot be pickled") as caught:
+    with pytest.raises(TypeError, match=r"The class A cannot go to replicas: .* cannot be pickled") as caught:
         values.encode_class(module.A)
     assert told in str(caught.value)
+
+
+_SETTINGS = """
+import logging, os, threading
+class Settings:
+    def __init__(self): self.lock = threading.Lock()
+class Audit:
+    def __init__(self): self.handlers = [logging.FileHandler(os.devnull, delay=True)]
+SETTINGS = Settings()
+AUDIT = Audit()
+def rate(): return SETTINGS
+def audit(): return AUDIT
+"""
+
+
+@pytest.mark.parametrize(
+    ("expression", "told"),
+    [
+        ("rate()", r"'SETTINGS' of the module own_settings, which rate uses, has a _thread.lock at SETTINGS.lock,"),
+        ("settings.rate()", r"'SETTINGS' of the module own_settings, which rate uses"),
+        ("settings.SETTINGS", r"'SETTINGS' of the module own_settings, which A.f uses"),
+        ("audit()", r"'AUDIT' of the module own_settings, which audit uses, has a .* at AUDIT.handlers\[0\].lock,"),
+    ],
+)
+def test_the_error_names_the_global_of_a_helper_and_its_module(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, load: Load, expression: str, told: str
+) -> None:
+    (tmp_path / "own_settings.py").write_text(_SETTINGS)
+    monkeypatch.syspath_prepend(tmp_path)
+    imports = "import own_settings as settings\nfrom own_settings import audit, rate"
+    try:
+        module = load(f"{imports}\nclass A:\n    def f(self): return {expression}")
+        with pytest.raises(TypeError, match=told):
+            values.encode_class(module.A)
+    finally:
+        del sys.modules["own_settings"]
 
 
 # ``functools``' caches on replicated classes: the same on every replica, also after a restore.
