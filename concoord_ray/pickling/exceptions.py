@@ -11,6 +11,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import copyreg
+import queue
 import re
 import sys
 from collections.abc import Callable
@@ -119,7 +120,8 @@ def _decoded(encoded: _SentException, resolve: Callable[[str, Any], Any]) -> Bas
             error = _unpickled(*decode(encoded.own_pickle, resolve))
     if error is None:
         try:
-            error = _rebuilt(*decode(encoded.parts, resolve), members=members)
+            cls, args, state = decode(encoded.parts, resolve)
+            error = _rebuilt(_as_rays_queue_raises(cls), args, state, members=members)
         except (Exception, SystemExit, GeneratorExit) as another:
             error = RuntimeError(
                 f"The method raised an exception that cannot be unpickled in this process: "
@@ -127,6 +129,16 @@ def _decoded(encoded: _SentException, resolve: Callable[[str, Any], Any]) -> Bas
             )
     _CAUSE.__set__(error, RemoteTraceback(encoded.traceback))
     return error
+
+
+def _as_rays_queue_raises(cls: Any) -> Any:
+    """Return Ray's subclass of ``queue.Empty`` or ``queue.Full`` if this process has imported it; else ``cls``.
+
+    So ``except Empty`` goes on working in a program that was written for ``ray.util.queue.Queue``.
+    """
+    if cls is queue.Empty or cls is queue.Full:
+        return getattr(sys.modules.get("ray.util.queue"), cls.__name__, cls)
+    return cls
 
 
 def _pickles_itself(error: BaseException) -> bool:

@@ -507,7 +507,19 @@ def _takes_command(method: Callable[..., Any]) -> bool:
         return False
 
 
+#: What to write for each method that ``ray.util.queue.Queue`` has, and our queues lack.
+_OF_RAYS_QUEUE = {
+    "size": "queue.qsize()",
+    "put_async": "await queue.put.aio(item)",
+    "get_async": "await queue.get.aio()",
+    "put_nowait_batch": "queue.put_many(items, block=False)",
+    "get_nowait_batch": "queue.get_many(n, block=False), which returns fewer than n items if there are no more",
+}
+
+
 def no_method(info: ObjectInfo, method: str) -> AttributeError:
     """Return the error for a method that an object does not have."""
     since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
-    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}")
+    is_queue = "qsize" in info.methods and "get_many" in info.methods
+    instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else ""
+    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}")
