@@ -205,6 +205,9 @@ class DurableStorage:
         copy = directory.with_name(f"{directory.name}.copy")
         shutil.rmtree(copy, ignore_errors=True)
         with closing(type(self)(copy, **msgspec.structs.asdict(self._identity))) as storage:
+            # A restart takes the copy with the most commits for the newest. Counting from 0 again would let a stale
+            # copy of the directory win, and the acceptor would forget promises.
+            storage._account.commit = self._account.commit
             storage.append([*([] if metadata is None else [metadata]), *self.load()])
         return copy
 

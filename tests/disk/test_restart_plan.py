@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
 from concoord_ray.cluster.restart import RestartPlan, put_together, scan_disk
 from concoord_ray.paxos.membership import Size
-from tests.disk.pieces import flip
-from tests.disk.remnants import FIRST, NAME, Disk, acceptor, dropped, metadata, proposed, view
+from concoord_ray.paxos.messages import Promised, Role
+from tests.disk.pieces import HIGH, accepted, flip, opened
+from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, metadata, proposed, view
 
 
 class Nodes:
@@ -154,6 +156,22 @@ def test_the_newer_copy_of_an_acceptors_data_counts(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
     nodes["z"].vote(1, FIRST)  # An older copy.
     nodes["n1"].vote(1, dropped(5))
+    assert nodes.restart_plan().nodes[1] == "n1"
+
+
+def test_data_that_were_written_again_after_a_removal_are_newer_than_an_earlier_copy(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    """The copy has seen many commits, and the data that were written again only a few."""
+    three_nodes(nodes, 50)
+    directory = nodes["n1"].directory(Role.ACCEPTOR, 1)
+    with opened(directory, ensemble=ENSEMBLE, index=1) as storage:
+        for slot in range(20):
+            storage.append([accepted(slot)])
+        shutil.copytree(tmp_path / "n1", tmp_path / "stale")
+        storage.append([Promised(0, HIGH)])
+        shutil.rmtree(directory)
+        storage.replaced_by(storage.write_copy()).close()
     assert nodes.restart_plan().nodes[1] == "n1"
 
 
