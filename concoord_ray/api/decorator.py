@@ -634,7 +634,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
         ReplicatedClass(decorated, **options)  # Checks the options.
         if replicate not in ("auto", "state"):
             raise ConfigurationError(f'replicate={replicate!r}: use "auto" or "state".')
-        copying = _Copying(replicate == "state", _check(decorated, determinism))
+        _check(decorated, determinism)
+        copying = _Copying(replicate == "state")
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
         for attribute, member in list(vars(decorated).items()):
@@ -648,11 +649,11 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
     return decorate if cls is None else decorate(cls)
 
 
-def _check(cls: type, determinism: Determinism) -> str:
+def _check(cls: type, determinism: Determinism) -> None:
     methods = method_flags(cls)
     check_names(cls, methods)
     check_methods(cls, methods)
-    return check(cls, methods, determinism)
+    check(cls, methods, determinism)
 
 
 def upgrade(
@@ -687,7 +688,7 @@ def upgrade(
     if isinstance(decorated, ReplicatedClass):
         cls, chosen, copying = decorated._cls, decorated.chosen, decorated._copying
     elif isinstance(cls, type):
-        copying = _Copying(suspicion=_check(cls, "refuse"))
+        _check(cls, "refuse")
     classes = tuple(classes)
     if not all(isinstance(each, type) for each in (cls, *classes)) or not (migrate is None or callable(migrate)):
         raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")

@@ -55,17 +55,15 @@ def _redirects(module: Any, replacements: dict[str, Callable[..., Any]]) -> Iter
             yield Redirect(function, replacement)
 
 
-def _numpy_patches(numpy: Any) -> Iterator[Patch]:
+def numpy_empty_patches(numpy: Any) -> Iterator[Patch]:
+    """Yield the patches of NumPy, given its module."""
     return _redirects(numpy, {"empty": _numpy_empty, "empty_like": _numpy_empty_like})
 
 
-def _torch_patches(torch: Any) -> Iterator[Patch]:
+def torch_empty_patches(torch: Any) -> Iterator[Patch]:
+    """Yield the patches of PyTorch, given its module."""
     yield from _redirects(
         torch, dict.fromkeys(("empty", "empty_like", "empty_permuted", "empty_strided"), _torch_empty)
     )
     for name in ("new_empty", "new_empty_strided"):
         yield Assignment(torch.Tensor, name, _torch_method(getattr(torch.Tensor, name)))
-
-
-#: The function that makes a library's patches, by the library's name. It takes the imported library.
-EMPTY_ARRAY_PATCHES = {"numpy": _numpy_patches, "torch": _torch_patches}

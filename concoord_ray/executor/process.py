@@ -27,6 +27,7 @@ import msgspec
 from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.executor.output import capture_output
 from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.executor.side_effects import warn_of_side_effects
 from concoord_ray.net.frames import FrameParser, Payload, frames
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.execution_marker import MARKER, SIZE_BYTES
@@ -153,6 +154,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
         os.register_at_fork(after_in_child=lambda: connection.leave())  # noqa: PLW0108  # Each fork has another.
+        warn_of_side_effects(handler.machine)
         gc.freeze()
         gc.callbacks.append(_note_collection)
         while True:

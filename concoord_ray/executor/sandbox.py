@@ -18,7 +18,7 @@ from types import BuiltinFunctionType
 from typing import Any
 
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
-from concoord_ray.executor.empty_arrays import EMPTY_ARRAY_PATCHES
+from concoord_ray.executor.empty_arrays import numpy_empty_patches, torch_empty_patches
 from concoord_ray.executor.randomness import (
     RANDOM_FUNCTIONS,
     SEEDINGS,
@@ -28,12 +28,18 @@ from concoord_ray.executor.randomness import (
     redirect_drawing,
 )
 from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
+from concoord_ray.executor.side_effects import torch_save_patches
 from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.pickling.random_generators import OF_RANDOM, kind_of, share, well_known
 from concoord_ray.runtime.context import CallContext
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
 _IMPORTER: Any = importlib._bootstrap
+#: By the name of a library: the functions that make its patches, once it is imported.
+_LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
+    "numpy": (numpy_empty_patches,),
+    "torch": (torch_empty_patches, torch_save_patches),
+}
 
 
 class Sandbox:
@@ -47,7 +53,7 @@ class Sandbox:
         #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
         self._functions = {**CLOCK_FUNCTIONS, **RANDOM_FUNCTIONS}
         #: The libraries that have no patches yet, since nobody has imported them.
-        self._libraries = EMPTY_ARRAY_PATCHES.copy()
+        self._libraries = _LIBRARY_PATCHES.copy()
         #: The ``id`` of each bound method among the patches.
         self._bound: set[int] = set()
         #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
@@ -133,9 +139,13 @@ class Sandbox:
                     self._patches.append(bound_clock_patch(method))
 
     def _patches_of_new_libraries(self) -> list[Patch]:
-        # Another thread may be in the middle of an import.
-        imported = [name for name in self._libraries if hasattr(sys.modules.get(name), "empty_like")]
-        return [patch for name in imported for patch in self._libraries.pop(name)(sys.modules[name])]
+        patches: list[Patch] = []
+        for name in list(self._libraries):
+            library = sys.modules.get(name)
+            if hasattr(library, "empty_like"):  # Otherwise it is not imported, or another thread is just importing it.
+                for patches_of in self._libraries.pop(name):
+                    patches += patches_of(library)
+        return patches
 
     def _add_generators(self, found: Iterable[tuple[str, Any]]) -> list[str]:
         """Seed these generators from now on. Returns the places of those that are new."""

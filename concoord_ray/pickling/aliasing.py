@@ -154,7 +154,7 @@ class Memories:
 
     def __init__(self) -> None:
         self._numpy: Any = sys.modules.get("numpy")
-        #: Maps the ``id()`` of each ``bytes`` object that owns an array's memory to (that object, a bytearray copy).
+        #: Maps the identity of each ``bytes`` object that owns an array's memory to (that object, a bytearray copy).
         #: All arrays on that object are restored on the one copy, because an array that NumPy has unpickled may be
         #: writable although ``bytes`` own its memory.
         self._copies: dict[int, tuple[bytes, bytearray]] = {}

@@ -398,7 +398,7 @@ def sent_version(code: Any) -> Version | None:
 
 
 def _methods(code: Any) -> tuple[int, ...]:
-    """Return the ``id()`` of each method of a class, by which ``version_of`` notices that a method was replaced.
+    """Return the identity of each method of a class, by which ``version_of`` notices that a method was replaced.
 
     Other attributes are left out, since they may change all the time, as counters do.
     """

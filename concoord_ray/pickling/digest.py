@@ -204,7 +204,7 @@ def _plain(value: Any) -> bytes:
 
 
 def _are(types: frozenset[int], values: Iterable[Any]) -> bool:
-    """Return whether the type of every value is in ``types``, which holds the ``id()`` of each allowed type."""
+    """Return whether the type of every value is in ``types``, which holds the identity of each allowed type."""
     return types.issuperset(map(identity, map(type, values)))
 
 
@@ -355,8 +355,8 @@ class WholeWalk(Walk):
 
     def __init__(self, instead: Instead) -> None:
         super().__init__(0, instead)
-        #: (object, hash) for each object that was walked, by its ``id()``. The hash is None if the object leads to a
-        #: cycle, since it then depends on the path. The object is stored so that its ``id()`` cannot be reused.
+        #: (object, hash) for each object that was walked, by its identity. The hash is None if the object leads to a
+        #: cycle, since it then depends on the path. The object is stored so that its identity cannot be reused.
         self._walked: dict[int, tuple[Any, bytes | None]] = {}
         self._cycles = self._repeats = 0
 

@@ -25,8 +25,6 @@ from itertools import compress, count, repeat
 from types import CodeType
 from typing import Any, NamedTuple
 
-from concoord_ray.runtime.safe_repr import identity
-
 logger = logging.getLogger(__name__)
 
 #: What a slot has. A deleted slot has had a member: searches go on past it, and it counts towards the next resize.
@@ -98,7 +96,7 @@ def _sets_among(objects: list[Any]) -> list[Any]:
     if not set_types:
         return []
     sets = compress(objects, map(set_types.__contains__, map(type, objects)))
-    return list({identity(a_set): a_set for a_set in sets}.values())
+    return list({id(a_set): a_set for a_set in sets}.values())
 
 
 def _base_of(a_set: Any) -> Any:
@@ -136,7 +134,7 @@ def _arrange(a_set: Any, layout: _Layout) -> None:
         return
     words = array(_WORD, bytes(len(slots) * _SLOT_BYTES))
     for slot, member in zip(_slots_with(_MEMBER, slots), members, strict=True):
-        words[2 * slot] = identity(member)
+        words[2 * slot] = id(member)
         words[2 * slot + 1] = hash(member)
     for slot in _slots_with(_DELETED, slots):
         words[2 * slot] = _deleted_marker()
@@ -208,7 +206,7 @@ class _Table(NamedTuple):
 
 
 def _fields_of(a_set: Any) -> _Fields:
-    return _Fields.from_address(identity(a_set) + object.__basicsize__)
+    return _Fields.from_address(id(a_set) + object.__basicsize__)
 
 
 def _small_table_of(fields: _Fields) -> int:
@@ -268,7 +266,7 @@ def _has_known_fields() -> bool:
     fields = _fields_of(probe)
     if (fields.fill, fields.used, fields.mask, fields.finger, fields.table) != (3, 2, 7, 2, _small_table_of(fields)):
         return False
-    return _read_table(probe).words[3:6].tolist() == [_HASH_OF_DELETED, identity(2), 2]
+    return _read_table(probe).words[3:6].tolist() == [_HASH_OF_DELETED, id(2), 2]
 
 
 def _repeats_a_history() -> bool:

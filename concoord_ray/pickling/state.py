@@ -190,7 +190,7 @@ def check(instance: Any, given: dict[int, Any]) -> None:
 
 
 def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
-    """Return a dict of the instances by their ``id()``, which is the form that ``fault_of`` takes."""
+    """Return a dict of the instances by their identity, which is the form that ``fault_of`` takes."""
     return {identity(instance): instance for instance in instances}
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.runtime.limits import is_out_of_memory
 
-#: The builtin ``id``, renamed so that it is not confused with the id of a replicated object. Users' objects and classes
-#: are told apart by identity, because comparing or hashing them may run user code.
-identity = id
+#: A number that no other live object has. Users' objects and classes are told apart by identity, because comparing or
+#: hashing them may run user code. The builtin ``id`` is several times as slow in an executor: it calls the audit hook.
+identity: Callable[[object], int] = object.__hash__
 
 
 def type_name(kind: type) -> str:

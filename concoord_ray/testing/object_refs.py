@@ -19,7 +19,6 @@ from unittest import mock
 
 import ray
 
-from concoord_ray.api.determinism import forget_bans
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.client.session import Failed
@@ -130,12 +129,8 @@ def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
 def known_to_ray() -> Iterator[None]:
     """Let ``ray.get``, ``ray.wait`` and ``ray.cancel`` handle ``LocalRef``s within the block, without starting Ray."""
     functions = {"get": partial(_get, ray.get), "wait": partial(_wait, ray.wait), "cancel": partial(_stop, ray.cancel)}
-    try:
-        with mock.patch.multiple(ray, **functions):  # type: ignore[call-overload]
-            forget_bans()
-            yield
-    finally:
-        forget_bans()
+    with mock.patch.multiple(ray, **functions):  # type: ignore[call-overload]
+        yield
 
 
 def _are_rays(refs: Any) -> bool:

@@ -1,7 +1,7 @@
 """Decorating a class refuses code that makes replicas differ, and warns of code that may."""
 
 # The code in here is wrong on purpose.
-# ruff: noqa: A001, C416, DTZ001, F401, G004, ICN001, LOG015, PLW0603, SIM112, SIM905, T201, UP031, UP041
+# ruff: noqa: A001, C416, DTZ001, F401, ICN001, PLW0603, SIM112, SIM905, UP041
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from uuid import getnode as draw
 
 import numpy as np
+import numpy.random
 import pytest
 import ray
 
@@ -99,6 +100,9 @@ class Reader:
         return os.getlogin()
 
 
+READER = Reader()
+
+
 def timed(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -143,7 +147,7 @@ CALLS = """
 
 @pytest.mark.parametrize("call", CALLS)
 def test_forbidden_calls_are_found(call: str) -> None:
-    what = call.partition("(")[0].replace("concoord.", "concoord_ray.api.ensemble.") + "()"
+    what = call.partition("(")[0].replace("concoord.", "concoord_ray.") + "()"
     assert found(eval(f"lambda self: {call}", globals())) == [(what, True)]
 
 
@@ -175,7 +179,8 @@ CERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self, items: [time.process_time() for _ in items], "time.process_time()"),
     (lambda self, items: sum(time.process_time() for _ in items), "time.process_time()"),
     (lambda self: Helper(), "os.getpid()"),
-    (lambda self: Reader().read(), "os.getlogin()"),
+    (lambda self, x: Helper() if isinstance(x, int) else None, "os.getpid()"),
+    (lambda self: READER.read(), "os.getlogin()"),
     (wrapped(lambda self: uuid.uuid1()), "uuid.uuid1()"),
     (timed(lambda self: 1), "time.thread_time()"),
     (enclosing(), "time.process_time()"),
@@ -217,7 +222,7 @@ UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self: work.remote(), ".remote()"),
     (lambda self: concoord.Counter.remote(), ".remote()"),
     (stores_global, "global TOTAL"),
-    (changes_setting, "settings.level = ..."),
+    (changes_setting, ".level = ..."),
 ]
 
 
@@ -289,7 +294,12 @@ FINE: list[Callable[..., Any]] = [
     lambda self: os.path.join("a", os.fspath("b")),
     lambda self: pathlib.PurePath("a") / "b",
     lambda self, x: isinstance(x, (threading.Thread, random.Random, asyncio.Future, types.ModuleType)),
-    lambda self, x: len(set(map(id, x))),
+    lambda self, x: isinstance(x, Helper) or type(x) is threading.Thread,
+    lambda self: Helper.__name__,
+    lambda self, x: (x.exists(), x.rename(pathlib.Path(x).stem), x.open()),
+    lambda self, x: x.read_text(),
+    lambda self, x: x.remote,
+    lambda self, x: (hash(x), list(set(x)), {1, 2}.pop()),
     lambda self, at=time.process_time: at,
     lambda self, x: [y for y in dict.fromkeys(x)],
     lambda self, x: x.random() + x.time() + self.open() + self.now(),
@@ -297,7 +307,7 @@ FINE: list[Callable[..., Any]] = [
     lambda self, x: REGISTRY.get(x),
     lambda self: settings.level,
     lambda self: logging.getLogger("x").name,
-    lambda self: (self.remote(), Own().remote()),
+    lambda self: self.remote(),
     lambda self, x: (getattr(self, x), getattr(math, x)(1), vars(x), self.__dict__, type(self).__dict__),
     lambda self: undefined_name.time(),  # type: ignore[name-defined]  # noqa: F821
 ]
@@ -353,21 +363,13 @@ class Library:
         return f"{Suit(value)} {Suit.HEARTS!r} {groups} {functools.reduce(operator.add, ranks)} {math.sqrt(2):.3f}"
 
 
-IDS = itertools.count()
-
-
 @pytest.mark.parametrize(
     ("code", "what"),
     [
-        ("next(IDS)", "next(IDS)"),
-        ("decimal.getcontext().rounding = decimal.ROUND_UP", "getcontext().rounding = ..."),
-        ("context = decimal.getcontext(); context.traps[decimal.Inexact] = True", "traps[...] = ..."),
-        ("decimal.setcontext(self.context)", "setcontext()"),
-        ("np.seterr(all='raise')", "seterr()"),
-        ("random.seed(1)", "seed()"),
-        ("return self.last is np.nan", "... is nan"),
-        ("return math.nan not in self.values", "nan in ..."),
-        ("return self.last is None or math.pi in self.values or 'a' in self.values", None),
+        ("decimal.getcontext().rounding = decimal.ROUND_UP", "decimal.getcontext()"),
+        ("decimal.setcontext(self.context)", "decimal.setcontext()"),
+        ("np.seterr(all='raise')", "numpy.seterr()"),
+        ("self.__dict__ = REGISTRY", "__dict__ = ..."),
         ("self.__dict__ = self", "__dict__ = ..."),
         ("random.seed(1); self.n = random.random()", None),
         ("with decimal.localcontext() as context: context.prec = 3", None),
@@ -381,14 +383,14 @@ def test_what_would_not_last_until_the_next_call_is_warned_of(code: str, what: s
     assert found(made["act"]) == ([(what, False)] if what else [])
 
 
-def test_a_constructor_that_gives_a_library_only_constants_changes_its_settings() -> None:
-    class Reader:
-        def __init__(self, rows: list[int]) -> None:
-            csv.register_dialect("pipes", delimiter="|")
-            heapq.heappush(rows, round(1.5))
-            print("ready")
+def test_a_constructor_that_seeds_a_global_generator_is_warned_of() -> None:
+    class Sampler:
+        def __init__(self, seed: int) -> None:
+            random.seed(seed)
+            np.random.seed(seed)
+            self.own = random.Random(seed)
 
-    assert [each.what for each in findings(Reader)] == ["register_dialect()"]
+    assert [finding.what for finding in findings(Sampler)] == ["random.seed()", "numpy.random.seed()"]
 
 
 def test_a_setting_that_only_the_caller_has_is_warned_of_if_the_class_uses_that_library() -> None:
@@ -414,104 +416,10 @@ def test_the_shipped_objects_are_clean() -> None:
     assert [str(finding) for cls in shipped for finding in findings(cls)] == []
 
 
-# Texts that show where an object is in memory.
-
-
-class Plain:
-    """Has no text of its own."""
-
-    name = "plain"
-
-
-PLAIN = Plain()
-TEXTS: list[tuple[Callable[..., Any], str]] = [
-    (lambda self: "a" + str(self), "Ledger"),
-    (lambda self: f"a {self} b", "Ledger"),
-    (lambda self: f"{self!r}", "Ledger"),
-    (lambda self: f"{self!s:>40}", "Ledger"),
-    (lambda self, x: x.append(repr(self)), "Ledger"),
-    (lambda self: self.raised(ValueError(f"{self} is closed")), "Ledger"),
-    (lambda self: str(object()), "object"),
-    (lambda self: repr(Plain()), "Plain"),
-    (lambda self: f"{PLAIN}", "Plain"),
-]
-
-
-@pytest.mark.parametrize(("method", "name"), TEXTS)
-def test_addresses_in_texts_are_found(method: Callable[..., Any], name: str) -> None:
-    assert found(method) == [(f"the repr of an instance of {name}", True)]
-
-
-@dataclasses.dataclass
-class Entry:
-    key: str = ""
-
-
-class Pair(NamedTuple):
-    a: int
-    b: int
-
-
-class Told:
-    def __str__(self) -> str:
-        return "told"
-
-
-class Singleton:
-    def __new__(cls) -> Any:
-        return "another"
-
-
-def ends_a_branch(self: Any, x: Any) -> str:
-    if x is None:
-        x = Plain()
-        return str(x.name)
-    return f"{x}"
-
-
-FINE_TEXTS: list[Callable[..., Any]] = [
-    ends_a_branch,
-    lambda self, x: f"{x} {self.name} {self.count + 1:>5} {type(self).__name__} {self == x} {self.act}",
-    lambda self, x: f"{Entry()} {Pair(1, 2)} {Suit.HEARTS} {Told()} {ValueError('x')} {Plain}",
-    lambda self, x: f"{PLAIN.name} {Plain().name} {Singleton()} {log} {None}",
-    lambda self, x: ("%s %d %r" % (x, 1, self.name), "%(name)s" % self, x % self, x.format(self)),
-    lambda self, x: (str(x), str(b"x", "utf-8"), repr([1]), str(1.5), str({}), f"{object}"),
-]
-
-
-@pytest.mark.parametrize("method", FINE_TEXTS)
-def test_nothing_is_found_in_other_texts(method: Callable[..., Any]) -> None:
-    assert found(method) == []
-
-
-@pytest.mark.parametrize("name", ["__str__", "__repr__", "__format__"])
-def test_a_class_may_define_its_text(name: str) -> None:
-    assert found(lambda self: f"{self}", **{name: lambda self, spec="": f"<{self.name} {spec}>"}) == []
-
-
-WRITTEN: list[Callable[..., Any]] = [
-    lambda self: print(f"{self} is open"),
-    lambda self: print("of " + str(self)),
-    lambda self: log.info(
-        f"{self}",
-    ),
-    lambda self: logging.info(f"{self}"),
-    lambda self: log.debug("%s is open", self),
-]
-
-
-@pytest.mark.parametrize("method", WRITTEN)
-def test_printing_and_logging_are_allowed_even_with_an_address(method: Callable[..., Any]) -> None:
-    assert found(method) == []
-    assert found(lambda self: self.log.debug(f"{self}")) == []
-
-
 # Classes.
 
 
 class Base:
-    clock: Any = time.process_time
-
     def inherited(self) -> float:
         return time.process_time()
 
@@ -523,14 +431,7 @@ class Bank(Base):
     count = 0
 
     def __init__(self, items: Any) -> None:
-        self.open_accounts = set(items)
         self.helper = Helper()
-
-    def iterate(self) -> list[Any]:
-        return [account for account in self.open_accounts]
-
-    def use_attribute(self) -> Any:
-        return self.clock()
 
     def use_super(self) -> float:
         return super()._private()
@@ -575,8 +476,7 @@ def test_all_code_that_a_method_reaches_is_read() -> None:
         "Bank.inherited": ["time.process_time()"],
         "Bank.now": ["time.process_time_ns()"],
         "Bank.of_class": ["os.getcwd()"],
-        "Bank.share": ["Bank.count = ..."],
-        "Bank.use_attribute": ["time.process_time()"],
+        "Bank.share": [".count = ..."],
         "Bank.use_super": ["time.process_time()"],
     }
 
@@ -649,6 +549,11 @@ def test_the_constructor_of_a_dataclass_is_read() -> None:
 
 
 # Odd classes.
+
+
+class Pair(NamedTuple):
+    a: int
+    b: int
 
 
 class Shape(Protocol): ...

@@ -1,0 +1,130 @@
+"""Warn of a method that writes a file, connects or starts a program, as ``df.to_csv(path)`` does inside a library.
+
+Every replica does that, and does it again in a replay. The decorator reads only the user's own code, so an audit hook
+(PEP 578) watches what happens. It misses native code that asks the operating system itself.
+
+The warning goes to the caller like anything that the method prints (``protocol.output``), so it shows once, and not for
+each replica. It changes neither the state nor the result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from functools import wraps
+from types import FrameType
+from typing import Any
+
+from concoord_ray.executor.sandbox_scope import sandboxed_call
+from concoord_ray.executor.stdlib_patches import Assignment, Patch
+from concoord_ray.pickling.tracebacks import has_source
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
+from concoord_ray.state_machine.state_machine import StateMachine
+
+#: These packages write logs or scratch files, or start a program only to learn about the machine.
+_HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "platform", "threadpoolctl", "uuid"})
+
+
+def _shown(name: Any) -> str:
+    """Return a path, command or address for a message. No code of the user's runs, since only some replicas ask."""
+    is_plain = type(name) in (str, bytes, tuple) or type(name).__module__.startswith("pathlib")
+    return repr(os.fsdecode(name) if isinstance(name, (bytes, os.PathLike)) else name) if is_plain else "..."
+
+
+def _opens(path: Any, _mode: Any, flags: int) -> str:
+    # A number is a file that is open already.
+    if type(path) is int or not flags & (os.O_WRONLY | os.O_RDWR) or _shown(path).startswith(("'/dev/", "'/proc/")):
+        return ""
+    return f"writes the file {_shown(path)}"
+
+
+def _opens_database(database: Any) -> str:
+    name = _shown(database)
+    is_in_memory = name == "''" or ":memory:" in name or "mode=memory" in name
+    return "" if is_in_memory else f"connects to the database {name}"
+
+
+def _connects(_socket: Any, address: Any) -> str:
+    return f"connects to {_shown(address)}"
+
+
+def _starts(program: Any, *_: Any) -> str:
+    return f"starts the program {_shown(program)}"
+
+
+#: By audit event: a function of the event's arguments that says what the method does, or "" if that is harmless.
+_EVENTS: dict[str, Callable[..., str]] = {
+    "open": _opens,
+    "os.remove": lambda path, *_: f"deletes the file {_shown(path)}",
+    "os.rename": lambda _, path, *__: f"writes the file {_shown(path)}",
+    "sqlite3.connect": _opens_database,
+    "socket.connect": _connects,
+    "socket.sendto": _connects,
+    "subprocess.Popen": _starts,
+    "os.system": _starts,
+    "os.exec": _starts,
+    "os.posix_spawn": _starts,
+    "os.fork": lambda: "starts a process",
+}
+
+
+def warn_of_side_effects(machine: StateMachine) -> None:
+    """Watch the calls of a state machine, for the rest of this process's life."""
+    warned: set[tuple[bytes, str]] = set()
+
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        # Python calls this for every ``id()`` too, so the other events must cost as little as possible.
+        if event in _EVENTS and (call := sandboxed_call()) is not None:
+            with contextlib.suppress(RecursionError):  # It would change the result on some replicas only.
+                _warn_once(machine, call, _EVENTS[event](*arguments), warned)
+
+    sys.addaudithook(hook)
+
+
+def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str]]) -> None:
+    """``warned`` has the class and the name of each method that was warned of."""
+    record = machine.objects.record(call.object_id)
+    if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
+        return
+    method = MARKER.position().method
+    is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # It may go through the log.
+    if is_readonly or (record.code.id, method) in warned:
+        return
+    frames = list(_frames_of_call())
+    if any(str(frame.f_globals.get("__name__")).partition(".")[0] in _HARMLESS for frame in frames):
+        return
+    warned.add((record.code.id, method))
+    lines = (f" at {frame.f_code.co_filename}:{frame.f_lineno}" for frame in frames if has_source(frame.f_code))
+    text = (
+        f"Warning: {method} {action}{next(lines, '')}. That happens on every replica, and again whenever a replica "
+        f"replays the call. Return the data, and do it in the caller.\n"
+    )
+    call.effects.take_output(call, text.encode(errors="backslashreplace"), is_stderr=True)
+
+
+def _frames_of_call() -> Iterator[FrameType]:
+    """Yield the frames of the executing call, the innermost first."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        yield frame
+        frame = frame.f_back
+
+
+def torch_save_patches(torch: Any) -> Iterator[Patch]:
+    """Yield the patch by which ``torch.save`` raises the audit event of ``open``. It opens its file in C++."""
+    writer = getattr(torch._C, "PyTorchFileWriter", None)
+    if writer is None:
+        return
+    real = writer.__init__
+
+    @wraps(real)
+    def announced(self: Any, target: Any, /, *args: Any, **kwargs: Any) -> None:
+        if type(target) is str:
+            sys.audit("open", target, "wb", os.O_WRONLY)
+        real(self, target, *args, **kwargs)
+
+    yield Assignment(writer, "__init__", announced)

@@ -1,0 +1,136 @@
+"""A method that writes a file, connects or starts a program draws one warning. The executors are real processes."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import io
+import logging
+import socket
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import concoord_ray as concoord
+from tests.integration.waiting import until
+from tests.state_machine.log import calling
+from tests.support.members import Members, members
+
+pytestmark = pytest.mark.slow
+
+
+def append_row(folder: Path) -> None:
+    importlib.import_module("pandas").DataFrame({"a": [1]}).to_csv(folder / "rows.csv", mode="a")
+
+
+def connect(_: Path) -> None:
+    with socket.socket() as client:
+        client.connect_ex(("127.0.0.1", 1))
+
+
+def save_tensor(folder: Path) -> None:
+    torch = importlib.import_module("torch")
+    torch.save(torch.ones(1), folder / "weights")
+
+
+def log_to_file(folder: Path) -> None:
+    with contextlib.closing(logging.FileHandler(folder / "log")) as handler:
+        handler.emit(logging.makeLogRecord({"msg": "a line"}))
+
+
+def import_a_writer(folder: Path) -> None:
+    sys.path.append(str(folder))
+    importlib.import_module("a_writer")
+
+
+class Doer:
+    def do(self, action: Callable[[Path], object], folder: Path) -> None:
+        action(folder)
+
+    def do_later(self, action: Callable[[Path], object], folder: Path) -> None:
+        concoord.call_later(0, self.do, action, folder)
+
+    @concoord.readonly
+    def look(self, action: Callable[[Path], object], folder: Path) -> None:
+        action(folder)
+
+    @concoord.readonly
+    def look_through_the_log(self, action: Callable[[Path], object], folder: Path) -> None:
+        self._cached()
+        action(folder)
+
+    @functools.cache  # noqa: B019
+    def _cached(self) -> int:
+        return 1
+
+
+@pytest.fixture(scope="module")
+def here() -> Iterator[Members]:
+    with members(replicas=2, method_timeout_s=120.0) as made:
+        yield made
+
+
+@pytest.fixture
+def run(here: Members, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Callable[..., list[str]]:
+    """A function that calls a method of a class that no other test uses, and returns what the caller was shown."""
+    doer = here.create(type("Fresh", (Doer,), {"folder": str(tmp_path)})).object_id
+
+    def shown(method: str, action: Callable[[Path], object]) -> list[str]:
+        here.client.call(calling(doer, method, action, tmp_path), readonly=method.startswith("look"))
+        return capsys.readouterr().err.splitlines()
+
+    return shown
+
+
+@pytest.mark.parametrize(
+    ("action", "says"),
+    [
+        (append_row, "writes the file '{}/rows.csv'"),
+        (lambda folder: np.save(folder / "a.npy", np.ones(1)), "writes the file '{}/a.npy'"),
+        (lambda folder: (folder / "a").open("w").close(), "writes the file '{}/a'"),
+        (lambda folder: (folder / "a").unlink(missing_ok=True), "deletes the file '{}/a'"),
+        (lambda folder: sqlite3.connect(folder / "db").close(), "connects to the database '{}/db'"),
+        (connect, "connects to ('127.0.0.1', 1)"),
+        (lambda _: subprocess.run(["true"], check=True), "starts the program 'true'"),
+        (save_tensor, "writes the file '{}/weights'"),
+    ],
+)
+def test_the_caller_is_warned_once(run: Callable[..., list[str]], tmp_path: Path, action: Any, says: str) -> None:
+    if action is save_tensor:
+        pytest.importorskip("torch")
+    (line,) = run("do", action)
+    assert line.startswith(f"(Fresh) Warning: Fresh.do {says.format(tmp_path)} at {__file__}:")
+    assert "on every replica" in line
+    assert run("do", action) == run("do", connect) == []
+
+
+def test_a_timer_is_warned_of(run: Callable[..., list[str]], capsys: pytest.CaptureFixture[str]) -> None:
+    shown = "".join(run("do_later", connect))
+    assert "the timer Doer.do connects" in (shown or until(lambda: capsys.readouterr().err))
+
+
+def test_imports_logging_reading_and_readonly_methods_draw_no_warning(
+    run: Callable[..., list[str]], tmp_path: Path
+) -> None:
+    (tmp_path / "a_writer.py").write_text("open(__file__ + '.cache', 'w').close()", encoding="utf-8")
+    harmless: list[Callable[[Path], object]] = [
+        import_a_writer,
+        log_to_file,
+        lambda folder: (folder / "a_writer.py").read_bytes(),
+        lambda _: np.save(io.BytesIO(), np.ones(1)),
+        lambda _: sqlite3.connect(":memory:").close(),
+        lambda _: tempfile.TemporaryFile().close(),
+        lambda _: Path("/dev/null").write_bytes(b"nothing"),
+    ]
+    assert [run("do", action) for action in harmless] == [[]] * len(harmless)
+    assert run("look", connect) == run("look_through_the_log", connect) == []
+    assert (tmp_path / "a_writer.py.cache").exists()
+    assert run("do", connect)
