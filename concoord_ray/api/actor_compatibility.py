@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable, Mapping
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.methods import static
@@ -17,15 +18,22 @@ _MET = frozenset(
     """allow_out_of_order_execution concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
 )
-_NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Remove it; keep heavy work in a Ray actor"
-_NO_NODE = "an object is on every replica. Remove it; choose the replicas' nodes by concoord.init(label_selector=...)"
+_NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Keep heavy work in a Ray actor"
+_NO_NODE = "an object is on every replica. Choose the replicas' nodes by concoord.init(label_selector=...)"
+#: Ray's options for an actor's own process, which a class may have. They have no effect; each has advice.
+_OF_A_PROCESS = {
+    **dict.fromkeys(("num_cpus", "memory", "object_store_memory"), _NO_RESOURCES),
+    **dict.fromkeys(("resources", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
+    **{f"placement_group{rest}": _NO_NODE for rest in ("", "_bundle_index", "_capture_child_tasks")},
+    "runtime_env": "objects share the replicas' environment. Write concoord.init(runtime_env=...)",
+}
 #: Ray's other options, each with the reason why it cannot work, and with advice.
 _INSTEAD = {
-    **dict.fromkeys(("num_cpus", "num_gpus", "memory", "object_store_memory", "resources"), _NO_RESOURCES),
-    **dict.fromkeys(("accelerator_type", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
-    **{f"placement_group{rest}": _NO_NODE for rest in ("", "_bundle_index", "_capture_child_tasks")},
+    **_OF_A_PROCESS,
+    **dict.fromkeys(
+        ("num_gpus", "accelerator_type"), "replicas have no GPUs. Remove it; keep that work in a Ray actor"
+    ),
     **dict.fromkeys(("tensor_transport", "enable_tensor_transport"), "tensors are pickled into the log. Remove it"),
-    "runtime_env": "objects share the replicas' environment. Write concoord.init(runtime_env=...)",
     "max_pending_calls": "the limit is for each process. Write concoord.init(max_calls_per_process=...)",
     "num_returns": "a call has one ObjectRef. Remove it, and write: a, b = ray.get(handle.method.remote())",
     "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
@@ -33,6 +41,9 @@ _INSTEAD = {
 #: Default values of options in ``_INSTEAD``. An option that is set to its default is accepted.
 _DEFAULTS = {"num_returns": 1, "max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
+
+#: The ignored options that this process has warned of, by class.
+_warned: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
 
 #: Attributes of Ray's handles, each with advice on what to write instead.
 HANDLE_ATTRIBUTES = {
@@ -51,10 +62,29 @@ def check_options(where: str, options: Mapping[str, Any], own: Iterable[str] = (
             continue
         if name not in _INSTEAD:
             raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(own))}.")
-        if value and value != _DEFAULTS.get(name) and not (name == "num_cpus" and value <= 1):
+        if _asks_for_something(name, value):
             refused.append(f"{where} cannot have {name}={value!r}: {_INSTEAD[name]}.")
     if refused:
         raise ConfigurationError("\n".join(refused))
+
+
+def _asks_for_something(option: str, value: Any) -> bool:
+    return bool(value) and value != _DEFAULTS.get(option) and not (option == "num_cpus" and value <= 1)
+
+
+def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str]) -> str:
+    """Do ``check_options`` for a class, but accept the options for an actor's own process.
+
+    Returns a warning about those of them that this class has not been warned of, or else "".
+    """
+    check_options(cls.__name__, {name: value for name, value in options.items() if name not in _OF_A_PROCESS}, own)
+    ignored = [name for name, value in options.items() if name in _OF_A_PROCESS and _asks_for_something(name, value)]
+    new = [name for name in ignored if name not in _warned.get(cls, ())]
+    if not new:
+        return ""
+    _warned.setdefault(cls, set()).update(new)
+    reasons = dict.fromkeys(_OF_A_PROCESS[name] for name in new)
+    return f"{cls.__name__} ignores {' and '.join(new)}: {'. Also, '.join(reasons)}."
 
 
 def check_methods(cls: type, methods: Iterable[str]) -> None:

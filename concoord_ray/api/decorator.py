@@ -36,7 +36,7 @@ import msgspec
 import ray
 
 from concoord_ray.api import import_time_handles
-from concoord_ray.api.actor_compatibility import check_methods, check_options
+from concoord_ray.api.actor_compatibility import check_class_options, check_methods
 from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import (
     check_list,
@@ -139,7 +139,9 @@ class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
 
     def __init__(self, cls: type[Any], copying: _Copying = _NO_COPYING, /, **options: Any) -> None:
-        check_options(cls.__name__, options, Options.__annotations__)
+        warning = check_class_options(cls, options, Options.__annotations__)
+        if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
+            _warn(warning, UserWarning)
         self._cls, self._copying = cls, copying
         #: The options that were given.
         self.chosen = options

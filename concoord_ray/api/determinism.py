@@ -108,7 +108,7 @@ _RULES = (
     Rule("sleeps or sets a timer in its own process", _LATER, "asyncio: sleep; threading: Timer", can_run=False),
     Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
          "callers hold it between calls, give them a concoord.Lock.remote()",
-         "threading: Lock RLock; asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
+         "asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
     *(Rule("uses a synchronization primitive of its own process",
            f"keep a concoord_ray.threadingobject.D{name} instead, mark the method that waits @concoord.blocking, and "
            f"end it with 'return self.<attribute>.{waits}()', without await; or give callers a "
@@ -123,9 +123,9 @@ _RULES = (
         threading: get_ident get_native_id current_thread"""),
     Rule("uses threads, processes or an event loop",
          "start work in the caller, or by concoord.call_later(seconds, self.method)", """
-        threading: *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor; signal: signal alarm setitimer;
+        threading: -Lock -RLock *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor;
         concurrent.futures.process: ProcessPoolExecutor; asyncio: -iscoroutine -iscoroutinefunction *;
-        queue: SimpleQueue"""),
+        queue: SimpleQueue; signal: signal alarm setitimer"""),
     Rule("does input or output", "do it in the caller, and pass the result as an argument", """
         builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;

@@ -1,8 +1,8 @@
 """The sandbox, in which ordinary Python takes its time and its random numbers from the log.
 
-Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness`` and ``empty_arrays`` are replaced. An executor
-stays inside for its whole life. A local ensemble enters for each slot and each read, and leaves the test's process as
-it found it.
+Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness``, ``empty_arrays`` and ``thread_locks`` are
+replaced. An executor stays inside for its whole life. A local ensemble enters for each slot and each read, and leaves
+the test's process as it found it.
 
 The model is the sandbox of Temporal's TypeScript workflows. It is no defence against hostile code.
 """
@@ -30,6 +30,7 @@ from concoord_ray.executor.randomness import (
 from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
 from concoord_ray.executor.side_effects import torch_save_patches
 from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
+from concoord_ray.executor.thread_locks import lock_patches
 from concoord_ray.pickling.random_generators import OF_RANDOM, kind_of, share, well_known
 from concoord_ray.runtime.context import CallContext
 
@@ -121,7 +122,7 @@ class Sandbox:
         """Make the patches, and look for what the modules that were imported outside have brought."""
         if not self._patches:
             importing = Assignment(_IMPORTER, "_find_and_load", self._noticing(_IMPORTER._find_and_load))
-            self._patches = [*clock_patches(), *random_patches(), importing]
+            self._patches = [*clock_patches(), *random_patches(), *lock_patches(), importing]
         for module, name in list(self._functions):
             function = getattr(module, name)
             if type(function) is BuiltinFunctionType and function.__name__ == name:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from concoord_ray.pickling import thread_locks
 from concoord_ray.pickling.aliasing import Memories, reducers
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import REDUCERS
@@ -79,7 +80,7 @@ class StatePickler(CodePickler):
 
     def __init__(self, file: Any) -> None:
         # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
-        self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers()}
+        self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers(), **thread_locks.STATE_REDUCERS}
         self._memories = Memories()
         super().__init__(file)
 
@@ -103,7 +104,7 @@ class StatePickler(CodePickler):
 
 
 class DroppingPickler(StatePickler):
-    """Writes None in place of each value that has no data to pickle, such as a generator, a file or a thread's lock.
+    """Writes None in place of each value that has no data to pickle, such as a generator or a file.
 
     Any other error is raised as usual. This class must come first among the bases of a pickler.
     """
@@ -184,7 +185,7 @@ def check(instance: Any, given: dict[int, Any]) -> None:
     if fault is not None and not fault.is_depth:
         text = (
             f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
-            f"can leave some out. (Calls run one at a time and need no lock.)"
+            f"can leave some out."
         )
         raise TypeError(text)
 

@@ -36,7 +36,7 @@ import cloudpickle
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling import actor_handles, random_generators
+from concoord_ray.pickling import actor_handles, random_generators, thread_locks
 from concoord_ray.pickling.aliasing import reduce_cell, set_attributes, with_attributes
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
@@ -291,7 +291,13 @@ class _ClassPickler(CodePickler):
             return _handle_of, self._objects[identity(obj)]
         if issubclass(type(obj), Closed):
             return obj.reduce_to_send()
+        if issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock)) and self._is_class_attribute(obj):
+            return thread_locks.reduce_as_new(obj)
         return super().reducer_override(obj)
+
+    def _is_class_attribute(self, obj: Any) -> bool:
+        classes = (space for prefix, space in self._namespaces.items() if prefix.endswith("."))
+        return any(value is obj for attributes in classes for value in attributes.values())
 
     @cached_property
     def _namespaces(self) -> dict[str, Mapping[str, Any]]:

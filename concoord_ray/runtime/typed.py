@@ -29,7 +29,8 @@ class Options(TypedDict, total=False):
     """The options of ``@replicated(...)`` and ``.options(...)``.
 
     Ray's other options are accepted if they ask for something that a replicated object does anyway, such as
-    ``max_restarts``. All remaining options raise ConfigurationError, which says what to write instead.
+    ``max_restarts``. Those for an actor's own process, such as ``scheduling_strategy``, are ignored with one warning.
+    All remaining options, such as ``num_gpus``, raise ConfigurationError, which says what to write instead.
     """
 
     #: The name by which ``concoord.get`` finds the object. A named object exists until it is deleted. An unnamed object

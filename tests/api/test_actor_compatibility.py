@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import ray
 from ray._common.ray_option_utils import actor_options
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import concoord_ray as concoord
 from tests.objects.calls import Story
@@ -28,9 +29,9 @@ def test_every_option_of_rays_actors_is_known() -> None:
 @pytest.mark.parametrize(
     ("options", "instead"),
     [
-        ({"num_cpus": 4}, "Remove it"),
-        ({"runtime_env": {"pip": ["x"]}}, r"init\(runtime_env"),
-        ({"scheduling_strategy": "SPREAD"}, "label_selector"),
+        ({"num_gpus": 0.5}, "no GPUs"),
+        ({"accelerator_type": "A100", "num_cpus": 4}, "no GPUs"),
+        ({"max_pending_calls": 5}, "max_calls_per_process"),
         ({"lifetime": "forever"}, '"detached" or "non_detached"'),
         ({"namespace": "a/b"}, "no '/'"),
     ],
@@ -38,6 +39,32 @@ def test_every_option_of_rays_actors_is_known() -> None:
 def test_options_that_cannot_work_are_refused_at_the_decorator(options: dict[str, Any], instead: str) -> None:
     with pytest.raises(concoord.ConfigurationError, match=instead):
         concoord.replicated(**options)(type("Actor", (), {}))
+
+
+@pytest.mark.parametrize(
+    ("option", "values", "instead"),
+    [
+        ("num_cpus", (2, 4), "reserve nothing"),
+        ("runtime_env", ({"pip": ["x"]}, {"env_vars": {"A": "1"}}), r"init\(runtime_env"),
+        ("scheduling_strategy", ("SPREAD", NodeAffinitySchedulingStrategy("a" * 56, soft=False)), r"init\(label_sel"),
+        ("label_selector", ({"zone": "a"}, {"zone": "b"}), r"init\(label_selector"),
+        ("resources", ({"node:__internal_head__": 0.001}, {"disk": 1}), r"init\(label_selector"),
+    ],
+)
+def test_options_for_an_actors_process_draw_one_warning(option: str, values: tuple[Any, ...], instead: str) -> None:
+    actor = decorate(ping=lambda self: "pong")
+    with concoord.testing.local(), pytest.warns(UserWarning, match=f"Actor ignores {option}: .*{instead}") as caught:
+        answers = [actor.options(**{option: value}).remote().ping() for value in values]
+    assert answers == ["pong", "pong"]
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_several_such_options_of_the_decorator_share_one_warning() -> None:
+    options: dict[str, Any] = {"num_cpus": 4, "scheduling_strategy": "SPREAD"}
+    with pytest.warns(UserWarning, match="ignores num_cpus and scheduling_strategy") as caught:
+        actor = concoord.replicated(**options)(type("Actor", (), {}))
+    actor.options(name="without a second warning")
+    assert len(caught) == 1
 
 
 async def fetch(self: Any, ref: Any) -> Any:
@@ -55,7 +82,6 @@ async def fetch(self: Any, ref: Any) -> Any:
         ({"__init__": lambda self: threading.Semaphore(2)}, r"DSemaphore.*\.acquire\(\).*concoord.Semaphore.remote"),
         ({"__init__": lambda self: asyncio.Event()}, r"DEvent.*@concoord.blocking.*\.wait\(\).*concoord.Event.remote"),
         ({"__init__": lambda self: asyncio.Condition()}, r"concoord.Condition.remote"),
-        ({"__init__": lambda self: threading.Lock()}, "Remove it"),
         ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),  # type: ignore[no-untyped-call]
     ],
 )

@@ -135,7 +135,7 @@ def imports_name(self: Any) -> float:
 #: The expected finding is the text before the bracket.
 CALLS = """
     time.process_time() time.thread_time_ns() time.clock_gettime(0) time.sleep(1) uuid.uuid1() uuid.getnode()
-    threading.Thread(target=print) threading.Timer(1,print) threading.Lock() threading.RLock() threading.Condition()
+    threading.Thread(target=print) threading.Timer(1,print) threading.Condition()
     threading.get_ident() multiprocessing.Process(target=print) multiprocessing.Queue()
     concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.Event() asyncio.run(self) asyncio.sleep(1)
     open("x") input() socket.socket() socket.gethostname() socket.create_connection(("x",1))
@@ -277,6 +277,7 @@ FINE: list[Callable[..., Any]] = [
     catches,
     two_kinds_of_clock,
     lambda self: own_time(),
+    lambda self: (threading.Lock(), threading.RLock()),
     lambda self: Own().sleep(),
     lambda self: (concoord.now(), concoord.random().random()),
     lambda self: random.Random(7).random(),

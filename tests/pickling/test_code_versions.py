@@ -470,7 +470,7 @@ class Shop:
 @pytest.mark.parametrize(
     ("source", "told"),
     [
-        ("class A:\n    lock = LOCK", "the attribute A.lock of the module"),
+        ("class A:\n    local = threading.local()", "the attribute A.local of the module"),
         ("class A:\n    def f(self): return LOCK", ", which A.f uses, is a _thread.lock"),
         ("class A:\n    locks = [LOCK]", "has a _thread.lock at A.locks[0]"),
         ("class A:\n    def f(self, locks={'a': LOCK}): pass", "A.f has a _thread.lock at locks['a']"),

@@ -22,8 +22,8 @@ from tests.state_machine.samples import Blocker, Register
 
 
 def closed_over() -> Callable[[], Any]:
-    lock = threading.Lock()
-    return lambda: lock
+    local = threading.local()
+    return lambda: local
 
 
 def bad(attribute: Callable[[], Any]) -> type:
@@ -73,9 +73,9 @@ def log() -> RestoredLog:
 @pytest.mark.parametrize(
     ("attribute", "named"),
     [
-        (threading.Lock, r"self\.jobs\[0\]\['constructed'\] \(_thread.lock\)"),
+        (threading.local, r"self\.jobs\[0\]\['constructed'\] \(_thread._local\)"),
         (lambda: (number for number in range(3)), r"self\.jobs\[0\]\['constructed'\] \(generator\)"),
-        (closed_over, r"self\.jobs\[0\]\['constructed'\]\.<lock> \(_thread.lock\)"),
+        (closed_over, r"self\.jobs\[0\]\['constructed'\]\.<local> \(_thread._local\)"),
     ],
 )
 def test_objects_with_unpicklable_attributes_are_not_created(attribute: Callable[[], Any], named: str) -> None:
@@ -135,13 +135,13 @@ def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
 def test_a_failed_snapshot_names_the_attribute_that_became_unpicklable(name: str | None) -> None:
     class Late:
         def __init__(self) -> None:
-            self.deep: dict[str, Any] = {"locks": []}
+            self.deep: dict[str, Any] = {"locals": []}
 
         def spoil(self) -> None:
-            self.deep["locks"].append(threading.Lock())
+            self.deep["locals"].append(threading.local())
 
         def mend(self) -> None:
-            self.deep["locks"].clear()
+            self.deep["locals"].clear()
 
     log = RestoredLog()
     client = log.open()
@@ -149,10 +149,10 @@ def test_a_failed_snapshot_names_the_attribute_that_became_unpicklable(name: str
     late = client.create(Late, name=name)
     client.call(register, "append", Handle(late))
     client.call(late, "spoil")
-    with pytest.raises(SnapshotFailed, match="lock") as failed:
+    with pytest.raises(SnapshotFailed, match="local") as failed:
         log.machines[0].snapshot()
     assert failed.value.object_id == late
-    assert "self.deep['locks'][0]" in str(failed.value)
+    assert "self.deep['locals'][0]" in str(failed.value)
     client.call(late, "mend")
     log.restore()
     assert client.send(Delete(late))

@@ -66,7 +66,7 @@ class Tally:
         return self.count
 
     def spoil(self) -> None:
-        self.lock = threading.Lock()
+        self.local = threading.local()
 
 
 def after_replay(client: Client, saved: SavedState) -> Client:

@@ -22,7 +22,7 @@ class Unloadable:
 class Model:
     def __init__(self, name):
         self.weights, self.uses = bytes(100_000 * (name == "large")), 0
-        self.extra = threading.Lock() if name == "large" else Unloadable() if name == "unloadable" else None
+        self.extra = threading.local() if name == "large" else Unloadable() if name == "unloadable" else None
 load = functools.cache(Model)
 class Scorer:
     def __init__(self): self.made, self.total = functools.lru_cache(Model), 0

@@ -134,7 +134,7 @@ def test_waiting_calls_get_the_new_guards(client: Client, load: Load, old: str, 
     [
         (lambda account: 1 // 0, "by zero"),
         (lambda account: account.lock.release(), "migrate cannot"),
-        (lambda account: setattr(account, "mutex", threading.Lock()), "self.mutex"),
+        (lambda account: setattr(account, "local", threading.local()), "self.local"),
     ],
 )
 def test_a_failed_migration_changes_nothing(client: Client, load: Load, last_step: Any, text: str) -> None:
