@@ -31,6 +31,8 @@ logger = logging.getLogger(__name__)
 _EMPTY, _MEMBER, _DELETED = range(3)
 #: A table of this many slots is inside the set itself.
 _SMALL_SLOTS = 8
+#: A larger table seldom comes out of a plain pickle as it was, so that is not tried.
+_TRIED_SLOTS = 512
 #: A slot is two words: the address of its member, and that member's hash.
 _WORD = "l"
 _SLOT_BYTES = 2 * ctypes.sizeof(ctypes.c_ssize_t)
@@ -55,7 +57,7 @@ class SetRecorder:
     def dump_layouts(self, pickler: Any) -> None:
         """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""
         sets = _sets_among(self._met) if _can_read_tables() else []
-        pickler.dump([(a_set, _layout_of(a_set)) for a_set in sets if _has_history(a_set)])
+        pickler.dump([(a_set, _layout_of(a_set)) for a_set in sets if _needs_layout(a_set)])
 
     def clear(self) -> None:
         """Forget all that was noted."""
@@ -107,10 +109,15 @@ def _base_of(a_set: Any) -> Any:
 # Layouts.
 
 
-def _has_history(a_set: Any) -> bool:
-    """Return whether a set may have another layout than a new set with the same members."""
+def _needs_layout(a_set: Any) -> bool:
+    """Return whether pickle alone may give a set another layout. It does not with most small sets that only grew."""
     fields = _fields_of(a_set)
-    return bool(fields.fill > 1 or fields.fill != fields.used or fields.mask >= _SMALL_SLOTS or fields.finger)
+    has_only_grown = fields.fill == fields.used and not fields.finger
+    # A subclass may pickle its members in another order.
+    if type(a_set) not in (set, frozenset) or not has_only_grown or fields.mask >= _TRIED_SLOTS:
+        return True
+    as_unpickled = set(iter(a_set))
+    return _memory_of(_fields_of(as_unpickled)) != _memory_of(fields)
 
 
 def _layout_of(a_set: Any) -> _Layout:
@@ -213,10 +220,13 @@ def _small_table_of(fields: _Fields) -> int:
     return ctypes.addressof(fields) + _Fields.smalltable.offset
 
 
+def _memory_of(fields: _Fields) -> bytes:
+    return ctypes.string_at(fields.table, (fields.mask + 1) * _SLOT_BYTES)
+
+
 def _read_table(a_set: Any) -> _Table:
     fields = _fields_of(a_set)
-    memory = ctypes.string_at(fields.table, (fields.mask + 1) * _SLOT_BYTES)
-    return _Table(array(_WORD, memory), fields.fill, fields.finger)
+    return _Table(array(_WORD, _memory_of(fields)), fields.fill, fields.finger)
 
 
 def _write_table(a_set: Any, table: _Table) -> None:

@@ -117,6 +117,17 @@ def test_a_restored_set_goes_on_as_the_original(kind: type[set[Any]], members: s
     assert not all(goes_on_alike(kind, member, seed, lambda it: pickle.loads(pickle.dumps(it))) for seed in range(30))
 
 
+@pytest.mark.parametrize("members", MEMBERS)
+def test_sets_that_have_only_grown_go_on_as_the_originals(members: str) -> None:
+    member, rng = MEMBERS[members], random.Random(0)
+    originals = [{member(rng.randrange(1000)) for _ in range(rng.randrange(40))} for _ in range(100)]
+    originals += [original.copy() for original in originals]  # A copy may have a table of another size.
+    assert 0 < sum(map(set_layouts._needs_layout, originals)) < len(originals)
+    for seed, (copy, original) in enumerate(zip(loads(dumps(originals)), originals, strict=True)):
+        assert order(copy) == order(original)
+        assert change(copy, member, seed) == change(original, member, seed)
+
+
 def test_frozensets_keep_their_order_also_as_keys() -> None:
     originals = {frozenset(random.Random(seed).sample(range(0, 8000, 8), 20)): seed for seed in range(20)}
     restored = loads(dumps(originals))
