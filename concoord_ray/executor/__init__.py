@@ -39,6 +39,8 @@ and mended by a copy of that state (``replication.divergence``). From then on su
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
    ``on_user_code``, that seeds them before each piece of user code. The core itself patches nothing.
 
+**A library that writes files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
+
 **Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
 has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``pickling.set_layouts``).
 """

@@ -332,7 +332,7 @@ class Walk:
     def _add_set(self, size: int, elements: Iterable[Any], budget: int) -> int:
         """Add the elements of a set, and return how much of the budget that used.
 
-        The order of a set differs between replicas, so the bytes of its elements are sorted.
+        The order of a set may differ between processes, so the bytes of its elements are sorted.
         """
         self.tokens.append(encode_plain(size))
         found = list(elements) if size <= SET_FACTOR * budget else []
