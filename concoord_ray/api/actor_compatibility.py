@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Mapping
+from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.methods import static
 
 #: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
 _MET = frozenset(
-    """allow_out_of_order_execution concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
+    """concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
 )
 _NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Keep heavy work in a Ray actor"
@@ -85,6 +87,19 @@ def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str
     _warned.setdefault(cls, set()).update(new)
     reasons = dict.fromkeys(_OF_A_PROCESS[name] for name in new)
     return f"{cls.__name__} ignores {' and '.join(new)}: {'. Also, '.join(reasons)}."
+
+
+def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, Any]) -> dict[str, int]:
+    """Return the flags of a class's methods with ``allow_out_of_order_execution``, if it is given or Ray implies it."""
+    is_allowed = options.get("allow_out_of_order_execution")
+    if is_allowed is None:
+        members = (getattr(member, "__func__", member) for base in cls.__mro__ for member in vars(base).values())
+        is_async = any(type(member) is FunctionType and inspect.iscoroutinefunction(member) for member in members)
+        if not is_async and (options.get("max_concurrency") or 1) <= 1:
+            return methods
+        is_allowed = True
+    order = int(MethodFlag.OUT_OF_ORDER if is_allowed else MethodFlag.IN_ORDER)
+    return {name: flags | order for name, flags in methods.items()}
 
 
 def check_methods(cls: type, methods: Iterable[str]) -> None:

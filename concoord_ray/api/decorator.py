@@ -36,7 +36,7 @@ import msgspec
 import ray
 
 from concoord_ray.api import import_time_handles
-from concoord_ray.api.actor_compatibility import check_class_options, check_methods
+from concoord_ray.api.actor_compatibility import check_class_options, check_methods, with_call_order
 from concoord_ray.api.determinism import Determinism, check
 from concoord_ray.api.ensemble import (
     check_list,
@@ -299,7 +299,7 @@ class ReplicatedClass(Generic[P, H_co]):
             class_id=described.about.class_id,
             class_name=self._cls.__name__,
             cls=described.encoded,
-            methods=described.methods,
+            methods=with_call_order(self._cls, described.methods, self.chosen),
             args=encoded,
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
@@ -703,6 +703,7 @@ def upgrade(
     others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     object_id = handle.concoord_info().object_id
+    methods = with_call_order(cls, methods, chosen)
     command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
     command = msgspec.structs.replace(command, **copying._asdict())
     if isinstance(handle, SpreadHandle):
@@ -752,7 +753,9 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
     different version of Python, the upgrade is sent again with that class too.
     """
     client, package = handle.concoord_connection().client, package_of(command.about.module)
-    stored = client.call(Lookup("", command.object_id, stored_classes=True), readonly=True)
+    stored = client.call(
+        Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
+    )
     spares = _own_versions(place for place in stored if package_of(place) == package)
     while True:
         try:

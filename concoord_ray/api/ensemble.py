@@ -575,7 +575,8 @@ def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -
     leader, as a ``@readonly`` method does. Raises NoSuchObject if there is no such object. Linearizable, safe to retry.
     """
     name, object_id = ("", _positive(name)) if type(name) is int else (checked_object_name(name), 0)
-    report = decode_report(ask(or_default(ensemble), DescribeObject(name, _positive(limit), object_id))[1])
+    question = DescribeObject(name, _positive(limit), object_id)
+    report = decode_report(ask(or_default(ensemble), question, about=ObjectInfo(object_id, name, "", {}))[1])
     if not report.use.n_holders:
         return report
     found = find_deadlocks(decode_wait_graph(ask(or_default(ensemble), ListWaits())[1]).contended)
@@ -621,7 +622,7 @@ def _present_id(handle: Handle[Any]) -> int | None:
         return info.object_id
     handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
     with contextlib.suppress(NoSuchObject):
-        found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True)
+        found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
         return found.object_id if found.family == info.family else None
     return None
 
@@ -650,7 +651,8 @@ def delete(
     if (object_id := _present_id(handle)) is None:
         return
     try:
-        handle.concoord_connection().client.call(Delete(object_id, bool(force), site=own_site()))
+        deletion = Delete(object_id, bool(force), site=own_site())
+        handle.concoord_connection().client.call(deletion, about=handle.concoord_info())
     except NoSuchObject:
         if not handle.concoord_info().key_text:  # Otherwise the key's object has gone meanwhile.
             raise

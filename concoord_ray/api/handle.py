@@ -29,6 +29,7 @@ from concoord_ray.caller.ensemble_connection import (
     stand_in,
 )
 from concoord_ray.caller.object_refs import start_for_ref
+from concoord_ray.caller.ref_arguments import RefArguments
 from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client import calls
 from concoord_ray.client.call_sites import SourceLine, calling_line
@@ -70,6 +71,16 @@ _MAY_MEAN_GRANT = 1 << 29
 
 #: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
 _OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
+
+
+class _Coroutines(threading.local):
+    """Numbers the coroutines that ``Method.aio`` returns on one thread."""
+
+    last_made = 0
+    last_started = 0
+
+
+_coroutines = _Coroutines()
 
 
 class _Doc:
@@ -201,31 +212,37 @@ class Method(Generic[P, R]):
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Make the call, and await the result, on any event loop.
 
-        The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``.
+        The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``. As with
+        any coroutine, nothing happens until it is awaited or given to a task.
         """
         owner = current_owner()
         if self._flags & TAKES:  # Here, and not in the task that awaits the call.
             job_of(owner, is_acquire=True)
-        return self._aio(args, kwargs, owner, calling_line() if self._flags & HAS_SITE else None)
+        line = calling_line() if self._flags & HAS_SITE else None
+        loop = asyncio._get_running_loop()
+        _coroutines.last_made = number = _coroutines.last_made + 1
+        return self._aio(args, kwargs, owner, line, loop and asyncio.current_task(loop), number)
 
-    async def _aio(self, args: tuple[Any, ...], kwargs: dict[str, Any], owner: str, line: SourceLine | None) -> R:
-        if args or kwargs:
-            args, kwargs = await resolved_async(args, kwargs)
-        client = self._handle.concoord_connection().client
-        window = client.windows[self._flags & PARKS]
-        if window.is_full and not self._flags & GIVES_BACK:
+    async def _aio(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        owner: str,
+        line: SourceLine | None,
+        maker: object,
+        number: int,
+    ) -> R:
+        """Make a call for ``aio``. ``maker`` is the task that has called that, and ``number`` the coroutine's."""
+        is_blocked = maker is asyncio.current_task()
+        if is_blocked and _coroutines.last_started != number - 1:
+            await asyncio.sleep(0)  # The call before this one may be in a task that has not started yet.
+        _coroutines.last_started = number
+        connection = self._handle.concoord_connection()
+        window = connection.client.windows[self._flags & PARKS]
+        if (window.is_full or window.waiting) and not self._flags & GIVES_BACK:
             await window.turn()
-        command = self._command(client, args, kwargs, owner=owner)
-        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
-        result: R = await client.call_async(
-            command,
-            readonly=self._is_readonly,
-            timeout_s=self._timeout_s,
-            flags=self._flags,
-            wait_s=wait_s,
-            line=line,
-            about=self._handle._info,
-        )
+        call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
+        result: R = await connection.client.run_async(call, None if refs is None else refs.begin)
         return result
 
     @overload
@@ -242,7 +259,8 @@ class Method(Generic[P, R]):
 
         Outside of an event loop, this method first waits briefly for the reply, because a ref that already has its
         value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something; in a process's first call,
-        40 ms more.
+        40 ms more. It also fetches the values of ObjectRef arguments that are ready. One that is not ready holds back
+        this call, and the caller's later calls to this object.
 
         A call that acquires something, such as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef
         is gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before
@@ -251,20 +269,39 @@ class Method(Generic[P, R]):
         the call has ended, and with a version of Ray that does not report lost references. To limit a wait without
         these gaps, use ``options(timeout=...)`` or ``asyncio.wait_for(handle.method.aio(...), ...)``.
         """
-        values = list(dict.fromkeys(_refs(args, kwargs)))
-        if values:
-            args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(values)}, args, kwargs)
         connection = self._handle.concoord_connection()
         used: list[Any] = []
-        command = self._command(connection.client, args, kwargs, used)
+        call, refs = self._pending_call(connection, args, kwargs, used, is_blocked=False)
         used.append(self._handle)
-        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
+        return start_for_ref(connection, call, used, refs)
+
+    def _pending_call(
+        self,
+        connection: EnsembleConnection,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        used: list[Any],
+        owner: str | None = None,
+        line: SourceLine | None = None,
+        *,
+        is_blocked: bool,
+    ) -> tuple[PendingCall, RefArguments | None]:
+        """Return a call that has not started, and the ObjectRefs among its arguments, if there are any."""
+        arguments = None
+        if (args or kwargs) and (refs := list(dict.fromkeys(_refs(args, kwargs)))):
+            args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs)
+            arguments = RefArguments(connection, refs, used, functools.partial(self._with_values, args, kwargs))
         call = PendingCall(
-            command, self._is_readonly, self._flags, self._timeout_s, wait_s, is_blocked=False, about=self._handle._info
+            self._command(connection.client, args, kwargs, used, owner),
+            self._is_readonly,
+            self._flags,
+            self._timeout_s,
+            self._wait_s(args, kwargs) if self._flags & PARKS else None,
+            is_blocked=is_blocked,
+            line=line,
+            about=self._handle._info,
         )
-        if values:
-            return start_for_ref(connection, call, values, used, functools.partial(self._with_values, args, kwargs))
-        return start_for_ref(connection, call, values, used)
+        return call, arguments
 
     def _with_values(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]

@@ -47,7 +47,7 @@ from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, 
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.callers import job_id_of
-from concoord_ray.protocol.commands import OWN, Command
+from concoord_ray.protocol.commands import OWN, Command, ObjectInfo
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.ray_private.cluster import is_client_server
 from concoord_ray.ray_private.worker import (
@@ -165,6 +165,10 @@ class EnsembleConnection:
                 "This process was forked from one that uses Ray, which does not work in forked children. Call "
                 "handle.method(...) or await handle.method.aio(...) here, or start the process by 'spawn'."
             )
+
+    def are_ready(self, refs: list[ray.ObjectRef[Any]]) -> bool:
+        """Return whether all these different refs have a value or an error, on whichever node."""
+        return not ray.wait(refs, num_returns=len(refs), timeout=0, fetch_local=False)[1]
 
     @functools.cached_property
     def own_refs(self) -> OwnRefs | None:
@@ -436,7 +440,12 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
 
 
 def ask(
-    name: str, question: Command, *, readonly: bool = True, timeout_s: float | None = None
+    name: str,
+    question: Command,
+    *,
+    readonly: bool = True,
+    timeout_s: float | None = None,
+    about: ObjectInfo | None = None,
 ) -> tuple[EnsembleConnection, Any]:
     """Send a command to the ensemble called ``name``. Return the ``EnsembleConnection`` that was used, and the result.
 
@@ -445,7 +454,7 @@ def ask(
     while True:
         connection = connection_to(name)
         try:
-            return connection, connection.client.call(question, readonly=readonly, timeout_s=timeout_s)
+            return connection, connection.client.call(question, readonly=readonly, timeout_s=timeout_s, about=about)
         except (NoSuchObject, QuorumLost):
             if not connection.client.is_gone or _stand_ins:
                 raise

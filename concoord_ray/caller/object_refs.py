@@ -14,16 +14,16 @@ driver. The driver holds the handles itself while the ref exists, and takes late
 
 from __future__ import annotations
 
-import itertools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, cast
 
-import msgspec
 import ray
 
 from concoord_ray.caller.ensemble_connection import EnsembleConnection
+from concoord_ray.caller.gateway_refs import new_ref
+from concoord_ray.caller.ref_arguments import RefArguments
 from concoord_ray.caller.reference_counting import token_for
 from concoord_ray.client.calls import (
     GIVES_BACK,
@@ -35,14 +35,10 @@ from concoord_ray.client.calls import (
     has_handles,
     portable,
 )
-from concoord_ray.client.client import Client
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
-from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.values import check_ensemble, encode, family_keys
-from concoord_ray.protocol.callers import IN_TASK
-from concoord_ray.protocol.commands import PLAIN, Call, CallKey, MethodFlag, Outcome
+from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
 from concoord_ray.protocol.messages import Reply
-from concoord_ray.ray_private.worker import OwnRefs, is_worker, on_end
+from concoord_ray.ray_private.worker import OwnRefs, is_worker
 
 logger = logging.getLogger(__name__)
 
@@ -65,20 +61,14 @@ _UNSEEN = (ray.exceptions.TaskCancelledError, OutcomeUnknown, FrameTooLarge)
 #: ``_UNSEEN`` counts as unseen.
 _SEEN = (ray.exceptions.RayTaskError, ray.exceptions.RaySystemError)
 
-#: Takes the values of the refs among a call's arguments. Returns them as they are to be sent, and the idempotency key.
-WithValues = Callable[[list[Any]], tuple[list[Any], "CallKey | None"]]
-
 
 def start_for_ref(
-    connection: EnsembleConnection,
-    call: PendingCall,
-    arguments: Sequence[ray.ObjectRef[Any]],
-    handles: list[Any],
-    prepare: WithValues = lambda values: (values, None),
+    connection: EnsembleConnection, call: PendingCall, handles: list[Any], arguments: RefArguments | None = None
 ) -> ray.ObjectRef[Any]:
-    """Start a call, once the refs among its ``arguments`` have values, and return the ref for its result.
+    """Start a call, and return the ref for its result.
 
     ``handles`` are the handles that the call uses. They keep their objects alive until the ref has resolved.
+    ``arguments`` are the refs among its arguments, if there are any.
     """
     client = connection.client
     window = client.windows[call.flags & PARKS]
@@ -99,8 +89,8 @@ def start_for_ref(
     try:
         window.enter(call)
         made = None if connection.make_ref is None else connection.make_ref(call, finished)
-        if arguments:
-            _begin_with_values(client, call, arguments, handles, prepare)
+        if arguments is not None and not arguments.fill(call):
+            arguments.begin_when_ready(call)
         elif made is not None:
             client.begin(call)
         elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
@@ -110,10 +100,11 @@ def start_for_ref(
             finished()
             call.is_taken = True
             return ref
-        return _by_gateway(connection, call, finished, handles) if made is None else made
+        return _by_gateway(connection, call, finished) if made is None else made
     except BaseException:
-        # A release with refs among its arguments is not cancelled: it starts once those refs resolve.
-        if not (arguments and call.flags & GIVES_BACK):
+        if arguments is not None and call.flags & GIVES_BACK and not arguments.is_used:
+            arguments.begin_when_ready(call)  # A release is never cancelled.
+        else:
             client.cancel(call)
         finished()
         raise
@@ -178,27 +169,25 @@ def _by_driver(
     return ref
 
 
-def _by_gateway(
-    connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], kept: list[Any]
-) -> ray.ObjectRef[Any]:
-    """Return a ref of the gateway. ``finished`` empties ``kept``."""
+def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
+    """Return a ref of the gateway."""
     client, relay, gateway = connection.client, connection.relay, connection.gateway()
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
     deliver = partial(_deliver, connection, gateway, call, finished)
+    has_receipts = client.tracker.gateway.has_receipts
     if relay is not None and drop is not None:
-        ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen)
+        ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen, has_receipts=has_receipts)
         relay.follow(ref.hex(), deliver(ref), drop, client.off_loop)
         return ref
-    ref = gateway.collect.remote()
+    ref, on_end = new_ref(gateway, drop, has_receipts=has_receipts)
 
     def follow() -> None:
         resolved = deliver(ref)
-        on_end(ref, lambda error: resolved(_is_unseen(error)), drop)
+        on_end(lambda error: resolved(_is_unseen(error)))
 
     if relay is None:
         follow()
-    else:  # Ray Client knows the ref's id only after a round trip, and its server needs the ref to read the value.
-        kept.append(ref)
+    else:  # Ray Client knows the ref's id only after a round trip.
         client.off_loop(follow)
     return ref
 
@@ -243,32 +232,3 @@ def _deliver(
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
     return isinstance(error, _UNSEEN) or (isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN))
-
-
-def _begin_with_values(
-    client: Client, call: PendingCall, arguments: Sequence[ray.ObjectRef[Any]], handles: list[Any], prepare: WithValues
-) -> None:
-    """Start a call when the refs among its arguments have resolved. If one fails, the call fails with its error."""
-    client.on_loop(client.tracker.set_timer, call)
-    futures = [ref.future() for ref in arguments]
-    done = itertools.count(1)
-
-    def begin() -> None:
-        try:
-            results, key = prepare([future.result() for future in futures])
-            values = tuple(encode(each, handles) for each in results)
-            check_ensemble(handles, client.boot.name)
-        except BaseException as error:  # Whatever the task raised, or the pickling of its value.
-            cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
-            client.on_loop(call.end, Reply(0, 0, Outcome.RAISED, encode_exception(cause)))
-        else:
-            command = cast("Call", call.command)
-            needed = family_keys(handles, command.family_keys)
-            command = call.command = msgspec.structs.replace(command, values=values, key=key, family_keys=needed)
-            if IN_TASK in command.owner:  # The task may have ended while there was no session to report that to.
-                client.tracker.tasks.setdefault(command.owner.partition(IN_TASK)[2], 0)
-            client.on_loop(client.tracker.begin, call)
-        futures.clear()
-
-    for future in tuple(futures):
-        future.add_done_callback(lambda _: client.off_loop(begin) if next(done) == len(arguments) else None)

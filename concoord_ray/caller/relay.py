@@ -29,6 +29,7 @@ from typing import Any, TypeVar
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from concoord_ray.caller.gateway_refs import new_ref
 from concoord_ray.client.calls import Encoded
 from concoord_ray.client.fast_path import in_background
 from concoord_ray.errors import ConfigurationError
@@ -37,7 +38,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import tune
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.releases import RELEASE
-from concoord_ray.ray_private.worker import before_client_closes, on_end, worker_id
+from concoord_ray.ray_private.worker import before_client_closes, worker_id
 from concoord_ray.roles.wire import Result
 
 logger = logging.getLogger(__name__)
@@ -97,15 +98,19 @@ class RelayActor:
         except Exception as error:
             return None, error
 
-    async def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> list[Any]:
+    async def collect(
+        self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], has_receipts: bool = False
+    ) -> list[Any]:
         """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it."""
-        ref, loop = gateway.collect.remote(), asyncio.get_running_loop()
-        events = self._events[ref.hex()] = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        events: asyncio.Queue[bool | None] = asyncio.Queue()
 
         def note(event: bool | None = None) -> None:
             loop.call_soon_threadsafe(events.put_nowait, event)
 
-        on_end(ref, lambda error: note(is_unseen(error)), note)
+        ref, on_end = new_ref(gateway, note, has_receipts=has_receipts)
+        self._events[ref.hex()] = events
+        on_end(lambda error: note(is_unseen(error)))
         return [ref]
 
     async def next_event(self, key: str) -> bool | None:
@@ -163,9 +168,13 @@ class Relay:
             raise error
         return result
 
-    def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> ray.ObjectRef[Any]:
+    def collect(
+        self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], *, has_receipts: bool
+    ) -> ray.ObjectRef[Any]:
         """Return the ref of a gateway's ``collect``. The relay owns it, and the caller has to ``follow`` it."""
-        ref: ray.ObjectRef[Any] = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen)[0]
+        # Beside a gateway without receipts, the relay may be of release 0.4.0 too, which has no such parameter.
+        arguments = (gateway, is_unseen, True) if has_receipts else (gateway, is_unseen)
+        ref: ray.ObjectRef[Any] = self._wait(self._actor.collect.options(max_task_retries=-1), *arguments)[0]
         return ref
 
     def follow(

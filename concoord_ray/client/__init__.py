@@ -2,6 +2,7 @@
 
 - ``calls``: the record of one call, and how its reply becomes a value or an exception.
 - ``call_tracker``: moves each call through its states, and opens and renews this process's session.
+- ``call_order``: keeps calls in the order in which they were made. ``held_calls``: those that wait for ``ObjectRef``s.
 - ``client``: the thread that runs ``call_tracker``, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
@@ -22,9 +23,9 @@ A call's *ending* is its reply, or the error with which it was given up.
 **A call**, such as ``account.deposit(5)``, goes like this:
 
 1. ``api.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
-2. ``call_tracker`` numbers it within this process's session, and ``session`` sends it to each new leader until it is
-   answered. A thread that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself
-   (``fast_path``).
+2. When ``call_order`` lets it go, ``call_tracker`` numbers it within this process's session, and ``session`` sends it
+   to each new leader until it is answered. If no earlier call is ahead of it, a thread that blocks for it, also briefly
+   in ``.remote()``, first tries to do the I/O itself (``fast_path``).
 3. The leader has it decided in a slot, and every replica executes it (see ``replication``).
 4. The leader replies, and ``calls`` turns the reply into a value or an exception.
 

@@ -2,7 +2,7 @@
 
 ``calls.CallState`` draws the states. Invariants:
 
-- Calls are numbered and sent in the order in which they start.
+- Calls take effect in the order in which they start. ``held_calls`` and ``call_order`` say when each may be sent.
 - A call that may have been granted something is acknowledged only after its caller has the result, or after the log
   has cancelled it: an acknowledged grant cannot be taken back.
 - A release is retried until it is answered, even if its caller has been given an error. So are the commands that the
@@ -34,6 +34,7 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.client import calls
+from concoord_ray.client.call_order import CallOrder
 from concoord_ray.client.calls import (
     ANSWERED,
     AWAITS_LOSS,
@@ -49,8 +50,9 @@ from concoord_ray.client.calls import (
     unpack,
 )
 from concoord_ray.client.gateway import GatewayClient
+from concoord_ray.client.held_calls import HeldCalls
 from concoord_ray.client.leader_client import LeaderClient
-from concoord_ray.client.session import ClientSession, Ending, Key
+from concoord_ray.client.session import ClientSession, Ending, Failed, Key
 from concoord_ray.errors import (
     LOST_BY,
     CallCancelled,
@@ -93,6 +95,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.lineage import is_recovery
 from concoord_ray.protocol.messages import Kept, Read, Reply, Request
+from concoord_ray.protocol.releases import is_older
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 
@@ -112,6 +115,8 @@ _GIVE_UP_AT = 0.9
 _WAIT_CHECKS = 5
 #: The most ``EndWait`` commands in flight. A burst of timeouts is late by design, and must not cause one of commands.
 _MOST_END_WAITS = 500
+#: The first release whose ensembles know ``Entry.after`` and ``Entry.may_defer``.
+_FIRST_TO_DEFER = "0.5.0"
 
 NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
 _EXPIRED = (
@@ -188,9 +193,8 @@ class CallTracker(LeaderClient):
         self._loss = _Loss.NONE
         #: The id of the ensemble in which this process has had that loss; after a restart, also its session there.
         self._former_ensemble, self._former_session = "", OWN
-        #: The call that started last. It is None once the leader has answered that call, which shows that the leader
-        #: has received all earlier calls too.
-        self.newest: PendingCall | None = None
+        self._held_calls = HeldCalls()
+        self._order = CallOrder()
         #: The Ray tasks that may hold a grant, such as a lock. The value is the number of ticks in a row that found the
         #: task not running. Any thread may add a task.
         self.tasks: dict[str, int] = {}
@@ -217,10 +221,8 @@ class CallTracker(LeaderClient):
         #: Whether a session has expired while it held a grant, and no caller has got an error for that yet. The next
         #: call then fails with SessionExpired.
         self._must_report_expiry = False
-        #: The calls by state. ``_refused`` and ``_queued`` both have ``QUEUED`` calls; those in ``_refused`` started
-        #: earlier.
-        self._refused: dict[PendingCall, None] = {}
-        self._queued: dict[PendingCall, None] = {}
+        #: The calls by state. ``QUEUED`` calls are in ``_held_calls`` or ``_order``, or here until their next retry.
+        self._overloaded: dict[PendingCall, None] = {}
         self._sent: dict[Key, PendingCall] = {}
         self._answered: dict[PendingCall, None] = {}
         self._cancelling: dict[Key, PendingCall] = {}
@@ -236,12 +238,25 @@ class CallTracker(LeaderClient):
 
     def begin(self, call: PendingCall) -> None:
         """Start a ``NEW`` call. It may be a call that ``FastPath`` has already tried to send, and has not finished."""
-        if call.state is NEW:
-            if call.deadline_s is not None:
-                self.set_timer(call)
-            if call.wait_s is not None:
-                self._watch_wait(call, call.wait_s + self._check_interval_s)
-            self._send(call)
+        if call.state is not NEW:
+            return
+        if call.deadline_s is not None:
+            self.set_timer(call)
+        if call.lacks_arguments or (self._held_calls.queues and self._held_calls.holds_back(call)):
+            call.state = QUEUED
+            self._held_calls.add(call)
+        else:
+            self._start(call)
+
+    def complete(self, call: PendingCall, outcome: Call | Reply) -> None:
+        """Give a call that ``lacks_arguments`` its full command; or end it with the error of one of its arguments."""
+        if isinstance(outcome, Reply):
+            call.end(outcome)
+            self._finish(call)
+        else:
+            call.command = outcome
+            call.lacks_arguments = False
+            self._held_calls.completed(call)
 
     def set_timer(self, call: PendingCall) -> None:
         """Have a call time out at its deadline, if it has one. Safe to repeat."""
@@ -275,22 +290,26 @@ class CallTracker(LeaderClient):
         else:
             self._give_up(call)
 
-    def cancel(self, call: PendingCall) -> None:
+    def cancel(self, call: PendingCall, error: ConcoordError | None = None) -> None:
         """Cancel a call whose result is no longer wanted. A parked call stops waiting, and a grant is given back.
 
-        A release is never cancelled. It is executed, even if its caller was interrupted before starting the release.
+        Its caller gets ``error``, or else CallCancelled. A release is never cancelled. It is executed, even if its
+        caller was interrupted before starting the release.
         """
         entry = call.entry
         if call.flags & GIVES_BACK:
             self.begin(call)
         elif entry is None or call.readonly or entry.session != self.session_id:
-            call.fail(CallCancelled("The call was cancelled before it was sent, or left nothing to undo."))
             self._finish(call)
-        elif call.state is not CANCELLING and call.state is not DONE:
-            call.fail(CallCancelled("The call was cancelled."))
-            self._leave_state(call)
-            call.state, self._cancelling[entry.session, entry.seq] = CANCELLING, call
-            self._send_own(Cancel(entry.seq), entry.session)
+            call.fail(error or CallCancelled("The call was cancelled before it was sent, or left nothing to undo."))
+        else:
+            if call.state is not CANCELLING and call.state is not DONE:
+                self._leave_state(call)
+                call.state, self._cancelling[entry.session, entry.seq] = CANCELLING, call
+                self._send_own(Cancel(entry.seq), entry.session)
+                self._order.remove(call)  # Only now: later calls wait for the ``Cancel`` in its place.
+            # Only now, or the caller's next call could take effect before this one.
+            call.fail(error or CallCancelled("The call was cancelled."))
 
     def drop(self, call: PendingCall) -> None:
         """Cancel a call whose ObjectRef is gone.
@@ -306,7 +325,7 @@ class CallTracker(LeaderClient):
 
         Without a session or a leader, ``done`` is called at once.
         """
-        if self._queued or self._refused or (self.session_id and self.requests.leader is not None):
+        if self._has_queued or (self.session_id and self.requests.leader is not None):
             if self._session is not None:  # The leader holds back loose output until it has had a ``KeepAlive``.
                 self._session.tick(time.monotonic(), self.limits)
             call = PendingCall(CloseSession())
@@ -323,6 +342,16 @@ class CallTracker(LeaderClient):
         """The number of the session, None unless one is open."""
         session = self._session
         return None if session is None else session.id
+
+    def is_held_back(self, call: PendingCall) -> bool:
+        """Return whether a new call has to wait for ``ObjectRef``s: its own, or those of an earlier call."""
+        return call.lacks_arguments or self._held_calls.holds_back(call)
+
+    def may_pass(self, call: PendingCall) -> bool:
+        """Return whether a new call may skip the loop, because it would overtake none that the loop has begun."""
+        if self._held_calls.queues and self._held_calls.holds_back(call):  # First: calls move from there to the order.
+            return False
+        return self._order.is_clear
 
     def note_task(self, owner: str) -> None:
         """Watch for the end of a caller's Ray task, if it has one, since its next command may acquire something."""
@@ -350,7 +379,7 @@ class CallTracker(LeaderClient):
         if self._loss is not _NO_LOSS and (self._is_to_tell(call) or self._waits_for_answer(call)):
             return None
         try:
-            call.entry = session.entry(call.command, readonly=call.readonly)
+            call.entry = session.entry(call.command, readonly=call.readonly, is_pipelined=call.is_pipelined)
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
             call.state = DONE
             call.fail(ConfigurationError(f"The call was not sent, since it cannot be encoded: {error}."))
@@ -416,25 +445,76 @@ class CallTracker(LeaderClient):
 
     # Transitions.
 
-    def _send(self, call: PendingCall) -> None:
-        """Make a call ``SENT``, or ``QUEUED`` until there is a session."""
+    @property
+    def _has_queued(self) -> bool:
+        """Whether a call waits for its turn, for a session, or for a retry."""
+        return self._order.has_unsent or bool(self._overloaded)
+
+    def _start(self, call: PendingCall) -> None:
+        """Send a call that is not held back, or let it wait for its turn."""
+        if call.wait_s is not None and call.wait_timer is None:
+            self._watch_wait(call, call.wait_s + self._check_interval_s)
+        if call.session and call.session != self.session_id:  # It fails, so it need not wait for a new session.
+            self._send(call)
+        elif not self._order.admit(call):
+            call.state = QUEUED
+            call.queued_at_s = time.monotonic()
+        elif not self._send(call):
+            call.queued_at_s = time.monotonic()
+            self.open_session()
+
+    def _send(self, call: PendingCall) -> bool:
+        """Make a call ``SENT``, or fail it. Return False if it is ``QUEUED`` instead, until there is a session."""
         command = call.command
         if type(command) is Keep and self._last_session != OWN:  # Sent without a session: handles outlive sessions.
             command = msgspec.structs.replace(command, session=self._last_session)
             call.entry = Entry(0, secrets.randbits(62) + 1, (), encode_message(command))
         entry = call.entry or self.number(call)
         if entry is not None:
-            call.state, self._sent[entry.session, entry.seq], self.newest = SENT, call, call
+            call.state = SENT
+            self._sent[entry.session, entry.seq] = call
+            self._order.sent(call)
             message = Read(entry) if call.readonly else Request(entry)
-            self.requests.submit(message, time.monotonic(), was_sent=call.may_be_sent, command=command)
-        elif self._is_to_tell(call):
+            persists = call.flags & GIVES_BACK != 0
+            self.requests.submit(
+                message, time.monotonic(), was_sent=call.may_be_sent, command=command, persists=persists
+            )
+            return True
+        if self._is_to_tell(call):
             self._tell_of_loss(call)
         elif call.session or self._must_report_expiry:
             call.state, self._must_report_expiry = DONE, False
             call.fail(_expiry_for(call, _LOST if call.session else _EXPIRED))
         elif call.state is not DONE:
-            call.state, self._queued[call], self.newest = QUEUED, None, call
+            call.state = QUEUED
+            self._order.put_back(call)
+            return False
+        self._order.remove(call)
+        return True
+
+    @override
+    def perform(self) -> None:
+        """Send the calls whose turn has come, too."""
+        super().perform()
+        while (self._held_calls.changed or self._order.has_unsent) and self._send_ready():
+            super().perform()
+
+    def _send_ready(self) -> bool:
+        """Send the calls that need not wait any longer. Return whether that has left work for ``perform``."""
+        for call in self._held_calls.free():
+            if IN_TASK in call.caller:  # The task may have ended while there was no session to report that to.
+                self.tasks.setdefault(call.caller.partition(IN_TASK)[2], 0)
+            self._start(call)
+        while (ready := self._order.take_next()) is not None and self._send(ready):
+            pass
+        if ready is not None and self.refusal is None:  # After a refusal, ``tick`` asks again.
             self.open_session()
+        self._send_barrier(is_late=False)
+        return bool(self.requests.outbox or self.requests.endings)
+
+    def _send_barrier(self, *, is_late: bool) -> None:
+        if self._order.needs_barrier(is_late=is_late):
+            self._send_own(EndWait(0), self.session_id)  # No call has this number, so the command does nothing.
 
     def _tell_of_loss(self, call: PendingCall) -> None:
         """Fail a call with the one SessionExpired of a loss, once the ensemble has said what was kept."""
@@ -457,7 +537,7 @@ class CallTracker(LeaderClient):
         call.state, self._loss = DONE, _Loss.TELLING
         question = PendingCall(KeptUntil(former), readonly=True)
         question.on_end = tell
-        self._send(question)
+        self._start(question)
 
     def _ask_about_former_session(self, session: int) -> None:
         def go_on(question: PendingCall) -> None:
@@ -466,7 +546,6 @@ class CallTracker(LeaderClient):
             with contextlib.suppress(ConcoordError):  # Without an answer, it may have held something.
                 if not unpack(question.ending):
                     self._forget_loss()
-            self._send_queued()
 
         question = PendingCall(HasGrants(self._former_session), readonly=True)
         question.session, question.on_end = session, go_on
@@ -479,8 +558,8 @@ class CallTracker(LeaderClient):
         """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
         if session is None or session != self.session_id:
             return None
-        call = PendingCall(command, flags=GIVES_BACK)
-        call.session, call.ending = session, NO_RESULT  # Nobody waits for it.
+        call = _own_call(command, session)
+        self._order.admit_ahead(call)
         self._send(call)
         return call
 
@@ -492,71 +571,116 @@ class CallTracker(LeaderClient):
                 self._opened(self._session, ending)
             elif isinstance(ending, Reply) and is_refused_as(ending, SessionExpired):
                 self._expired(None, ending)
-        elif isinstance(ending, Reply):
+        elif not isinstance(ending, Reply):
+            self._failed(call, ending)
+        elif call.readonly and self._needs_log(call, ending):
+            call.send_through_log()
+            self._send_again(call)
+        else:
             if ending.outcome is REFUSED:
                 self._was_refused(call, ending)
             else:
-                if call is self.newest:
-                    self.newest = None
-                if type(call.command) is SetLease and self._session is not None:
-                    self._session.lease_s = min(call.command.ttl_ns / 1e9, self._lease_s())
-                self.answered(call, ending)
+                self._was_executed(call, ending)
             if type(call.command) is Cancel and not call.command.timed_out:
                 self._finish(self._cancelling.pop((ending.session, call.command.seq)))
-        elif isinstance(ending.error, (FrameTooLarge, OtherVersion)):  # It was never sent.
-            call.end(ending)
+
+    def _needs_log(self, read: PendingCall, reply: Reply) -> bool:
+        """Return whether the reply to a read does not count, and the read has to go through the log."""
+        if read.is_pipelined and self._order.is_early(read):
+            return True
+        # It has to store something, or an upgrade has changed its method.
+        return reply.outcome is REFUSED and type(read.command) is Call and is_refused_as(reply, ProtocolViolation)
+
+    def _was_executed(self, call: PendingCall, reply: Reply) -> None:
+        if not self._order.is_clear:
+            # These follow no other request: a read, the copy that the fast path has sent, and a ``Keep``.
+            if call.readonly or call.may_be_sent or not reply.session:
+                self._order.remove(call)
+            else:
+                self._order.executed(call)
+        if type(call.command) is SetLease and self._session is not None:
+            self._session.lease_s = min(call.command.ttl_ns / 1e9, self._lease_s())
+        self.answered(call, reply)
+
+    def _failed(self, call: PendingCall, failure: Failed) -> None:
+        """End a call for which the request sender has got no reply."""
+        was_not_sent = isinstance(failure.error, (FrameTooLarge, OtherVersion))
+        if not call.flags & GIVES_BACK:
+            if was_not_sent:
+                self._end_unexecuted(call, failure.error)
+            else:
+                self.cancel(call, failure.error)
+        elif was_not_sent or self.requests.refusal_of(call.command) is not None:
+            call.end(failure)
             self._finish(call)
-        elif call.flags & GIVES_BACK and self.requests.refusal_of(call.command) is None:
-            call.fail(self._late())
-            self._send(call)
         else:
-            call.end(ending)
-            self.cancel(call)
+            self._sent[failure.session, failure.seq] = call  # The request sender keeps trying.
+            call.fail(self._late())
 
     def _was_refused(self, call: PendingCall, reply: Reply) -> None:
         """Retry a call that has had no effect and may succeed later. End any other refused call."""
-        if call.readonly and type(call.command) is Call and is_refused_as(reply, ProtocolViolation):
-            call.readonly, call.entry = False, None  # It has to store something, or an upgrade has changed its method.
-            call.command = msgspec.structs.replace(call.command, was_read=True)
-            self._send(call)
-            return
-        may_retry = False
-        if is_refused_as(reply, SessionExpired):
-            may_retry = self._expired(call, reply) and not call.session
-        elif is_refused_as(reply, Overloaded) and type(call.command) is Call:
-            call.retry_until_s = call.retry_until_s or time.monotonic() + self._config.quorum_timeout_s
-            may_retry = time.monotonic() < call.retry_until_s
-        if may_retry and call not in self._timed_out:
-            self._acknowledge(call)
-            call.state, call.entry, call.may_be_sent, self._refused[call] = QUEUED, None, False, None
-            self.open_session()
-            return
         if reply.output:
             self.show_output(reply.output)
         if is_refused_as(reply, SessionExpired):
+            if self._expired(call, reply) and not call.session and call not in self._timed_out:
+                self._send_again(call)
+                return
             call.fail(_expiry_for(call, decode_refusal(reply.payload).message))
+        elif is_refused_as(reply, Overloaded) and self._may_retry_later(call):
+            self._finish(call)
+            call.state, call.entry, call.may_be_sent = QUEUED, None, False
+            self._overloaded[call] = None
+            return
         elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
             call.end(_TRUE)
-        call.end(reply)
         may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
-        if may_be_granted and not call.flags & GIVES_BACK:
+        if (may_be_granted or self.requests.is_in_chain(reply.session, reply.seq)) and not call.flags & GIVES_BACK:
+            call.end(reply)
             self.cancel(call)
         else:
             self._finish(call)
+            call.end(reply)
+
+    def _may_retry_later(self, call: PendingCall) -> bool:
+        """Return whether to make an overloaded call anew, behind all that this process has sent meanwhile."""
+        if type(call.command) is not Call or call in self._timed_out:
+            return False
+        # A pipelined call has had its retries in its place (``DEFERRED``), unless the ensemble is too old for that.
+        leading = self.requests.leading
+        if call.is_pipelined and not (leading is not None and is_older(leading.release, _FIRST_TO_DEFER)):
+            return False
+        call.retry_until_s = call.retry_until_s or time.monotonic() + self._config.quorum_timeout_s
+        return time.monotonic() < call.retry_until_s
+
+    def _send_again(self, call: PendingCall) -> None:
+        """Let a call that has had no effect wait for a new number, ahead of the calls that were made after it."""
+        call.state, call.entry, call.may_be_sent = QUEUED, None, False
+        call.queued_at_s = time.monotonic()
+        self._order.put_back(call)
+
+    def _end_unexecuted(self, call: PendingCall, error: ConcoordError) -> None:
+        """Fail a call that no leader has executed."""
+        if call.entry is not None and self.requests.is_in_chain(call.entry.session, call.entry.seq):
+            self.cancel(call, error)
+        else:
+            self._finish(call)
+            call.fail(error)
 
     def _finish(self, call: PendingCall) -> None:
         """Acknowledge a call and mark it ``DONE``. This is only for calls that hold no grant to give back."""
         self._leave_state(call)
+        self._order.remove(call)
         self._acknowledge(call)
 
     def _leave_state(self, call: PendingCall) -> None:
-        for table in (self._refused, self._queued, self._answered):
-            table.pop(call, None)
+        self._held_calls.remove(call)
+        self._overloaded.pop(call, None)
+        self._answered.pop(call, None)
         entry = call.entry
         if entry is not None:
             self._sent.pop((entry.session, entry.seq), None)
             self.requests.forget(entry.session, entry.seq)
-            if call.state is NEW:  # The fast path has numbered it, and perhaps not sent it.
+            if call.state is NEW or call.state is QUEUED:  # The fast path has numbered it, and perhaps not sent it.
                 self.requests.drop(entry)
 
     def acknowledge_taken(self, run_finalizers: Callable[[], None]) -> None:
@@ -576,12 +700,14 @@ class CallTracker(LeaderClient):
 
     def abandon(self, error: ConcoordError | None = None) -> None:
         """Fail all unfinished calls because this client is closed. ``error`` replaces the default error."""
-        for call in (*self._refused, *self._queued, *self._sent.values(), *self.gateway.calls.values()):
+        queued = (*self._held_calls, *self._order.unsent(), *self._overloaded)
+        for call in (*queued, *self._sent.values(), *self.gateway.calls.values()):
             if self.is_gone and call.flags & AWAITS_LOSS:
                 call.end(_TRUE)
             may_have_run = call.entry is not None and self.requests.may_have_run(call.entry.session, call.entry.seq)
             call.fail(error or self.closed_error(may_have_run=may_have_run, gives_back=bool(call.flags & GIVES_BACK)))
             self._leave_state(call)
+            self._order.remove(call)
             call.state = DONE
 
     def _late(self) -> OutcomeUnknown:
@@ -639,22 +765,23 @@ class CallTracker(LeaderClient):
         """Fail a call that has timed out, with an error that says what delayed it. Cancel it if it may have run."""
         requests, entry = self.requests, call.entry
         why = "concoord.status() shows the leader and what it is executing."
-        if requests.leader is None:
+        if call in self._held_calls:
+            why = "It waited for an ObjectRef among its arguments, or those of an earlier call to the same object."
+        elif requests.leader is None:
             why = str(requests.leadership.absence())
         elif requests.in_the_way:
             why = f"It waited behind {requests.in_the_way}: an ensemble executes one call at a time."
         if entry is not None and requests.may_have_run(entry.session, entry.seq):
-            call.fail(OutcomeUnknown(f"{_UNCONFIRMED} {why}"))
-            self.cancel(call)
+            self.cancel(call, OutcomeUnknown(f"{_UNCONFIRMED} {why}"))
         else:
-            call.fail(CallTimeout(f"{_NO_EFFECT} {why}"))
-            self._finish(call)
+            self._end_unexecuted(call, CallTimeout(f"{_NO_EFFECT} {why}"))
 
     # The session.
 
     def open_session(self) -> None:
         """Request a session, unless there is one or a request is in flight."""
-        if self._session is None:
+        # The writes of the last session may yet be refused and sent again, and then they must come first.
+        if self._session is None and not self._order.has_writes:
             now_s, nonce = time.monotonic(), secrets.randbits(62) + 1
             self._session = ClientSession(
                 self.requests, self._config, nonce=nonce, description=self._description, now_s=now_s
@@ -703,9 +830,7 @@ class CallTracker(LeaderClient):
             number = unpack(ending)
         except ConcoordError as error:  # No leader, or too many sessions.
             self._session, self.refusal = None, error
-            for call in (*self._refused, *self._queued):
-                call.fail(self._late() if call.flags & GIVES_BACK else error)
-                self.cancel(call)
+            self._fail_queued([*self._order.unsent(), *self._overloaded], error)
             return
         self.refusal, self._must_report_expiry = None, False
         session.opened(number)
@@ -715,12 +840,28 @@ class CallTracker(LeaderClient):
         elif self._loss is _Loss.POSSIBLE:
             self._ask_about_former_session(number)
         self.gateway.watch(number)
-        self._send_queued()
 
-    def _send_queued(self) -> None:
-        queued, self._refused, self._queued = (*self._refused, *self._queued), {}, {}
+    def _fail_queued(self, queued: list[PendingCall], error: ConcoordError) -> None:
+        """Fail calls that have not been sent. A release stays, and only its caller stops waiting."""
         for call in queued:
-            self._send(call)
+            if call.flags & GIVES_BACK:
+                call.fail(self._late())
+            else:
+                self.cancel(call, error)
+
+    def _retry_queued(self, now_s: float) -> None:
+        overloaded, self._overloaded = self._overloaded, {}
+        for call in overloaded:
+            self._start(call)
+        if not self._order.has_unsent:
+            return
+        self.open_session()
+        self._send_barrier(is_late=True)
+        # These may wait for a release, which never fails. Those that wait for a session fail with its request.
+        is_opening = self._session is not None and self._session.id is None
+        if not is_opening and (error := self.requests.error_for_unsent(now_s)) is not None:
+            cutoff_s = now_s - self._config.quorum_timeout_s
+            self._fail_queued([call for call in self._order.unsent() if call.queued_at_s <= cutoff_s], error)
 
     def _expired(self, call: PendingCall | None, refusal: Reply) -> bool:
         """Forget a session that has ended. Return True if it held nothing, so that no caller needs an error."""
@@ -760,16 +901,16 @@ class CallTracker(LeaderClient):
         self._end_tasks()
         while self.unused:
             holds, self.unused[:_LET_GO_AT_ONCE] = tuple(self.unused[:_LET_GO_AT_ONCE]), []
-            self._send(PendingCall(Keep(OWN, Keeping.LETS_GO, holds), flags=GIVES_BACK))
+            self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, holds), flags=GIVES_BACK))
         if now_s >= self._retry_at_s:
             self._retry_at_s = now_s + self._config.retransmit_interval_s
-            self._send_queued()
+            self._retry_queued(now_s)
         if self._session is not None:
             self._session.tick(now_s, self.limits)
             if self._session.may_be_lost(now_s):  # The ensemble may be out of reach, so report the loss from here.
                 for call in [call for call in self._sent.values() if call.flags & AWAITS_LOSS]:
                     call.end(_TRUE)
-                    self._finish(call)
+                    self.cancel(call)
         self.gateway.tick(now_s, is_busy=self.is_busy)
         super().tick(now_s)
 
@@ -790,9 +931,10 @@ class CallTracker(LeaderClient):
         """Report the Ray tasks that have ended, so that their locks are released. Their queued calls are sent first."""
         for task, idle_ticks in self.tasks.copy().items():
             self.tasks[task] = 0 if self._is_task_running(task) else idle_ticks + 1
-            if self.tasks[task] >= IDLE_TICKS and (self.session_id or not (self._queued or self._refused)):
+            if self.tasks[task] >= IDLE_TICKS and (self.session_id or not self._has_queued):
                 del self.tasks[task]
-                self._send_own(EndTask(task), self.session_id)
+                if (session := self.session_id) is not None:
+                    self._start(_own_call(EndTask(task), session))
 
     @override
     def receive(self, source: Member, messages: list[WireMessage]) -> None:
@@ -804,6 +946,7 @@ class CallTracker(LeaderClient):
                 self.gateway.served_by(source)
                 self.gone(message.following)
             elif type(message) is Serving:
+                self.gateway.has_receipts = message.has_receipts
                 self.gateway.served_by(source)
                 self._gateways_news = Serving() if message.leader in self._replicas.values() else message
                 self._open_early(source)
@@ -839,6 +982,14 @@ class CallTracker(LeaderClient):
         logger.critical("the connection to ensemble %r failed", self.messenger.boot.name, exc_info=error)
         self._on_stop()
         self.abandon(OutcomeUnknown(f"This process's client of the ensemble had an internal error: {error!r}."))
+
+
+def _own_call(command: Command, session: int) -> PendingCall:
+    """Return a call that no caller waits for. It is retried until it is answered, but only in this session."""
+    call = PendingCall(command, flags=GIVES_BACK)
+    call.session = session
+    call.ending = NO_RESULT
+    return call
 
 
 def _recovery_text(name: str, kept_until_ns: int) -> str:

@@ -67,7 +67,7 @@ KEEP_CPU_S = 0.01
 class CallState(Enum):
     """The state of a call. ``call_tracker.CallTracker`` makes the transitions::
 
-           no session yet       refused without effect: overload, or an idle session has expired
+        cannot be sent yet      refused without effect: overload, or an idle session has expired
           ┌──────▶ QUEUED ◀──────┐
           │           └───────┐  │
           │                   ▼  │      reply that may grant              caller has the result
@@ -83,7 +83,7 @@ class CallState(Enum):
 
     #: The call has not been handed to the client's loop yet.
     NEW = auto()
-    #: The call waits for a session, or for a retry after a refusal. It has had no effect.
+    #: The call waits for its arguments, its turn, a session, or a retry after a refusal. It has had no effect.
     QUEUED = auto()
     #: The call has its number, and is sent to each new leader until it is answered.
     SENT = auto()
@@ -176,6 +176,13 @@ class PendingCall:
     wait_timer: asyncio.TimerHandle | None = None
     #: The time until which the call is retried while the ensemble is overloaded. It is set at the first refusal.
     retry_until_s: float | None = None
+    #: The call's rank in the order of its process (``call_order``), and since when it has waited for its turn there.
+    place = 0
+    queued_at_s = 0.0
+    #: Whether ``ObjectRef``s among its arguments are not ready yet (``held_calls``).
+    lacks_arguments = False
+    #: The caller of a command that is for an object, and is no ``Call``.
+    _caller = ""
 
     def __init__(
         self,
@@ -193,8 +200,12 @@ class PendingCall:
 
         A call with ``HAS_SITE`` gets its site here. ``is_blocked`` is False if this thread or task may do other
         things meanwhile. ``line`` is needed only if the user's line is no longer on the stack. ``about`` is the
-        called object, for the call's span.
+        called object.
         """
+        #: Whether later calls have to be kept behind this one. A release goes on after its caller has stopped waiting.
+        self.is_pipelined = not is_blocked or flags & GIVES_BACK != 0
+        if about is not None and type(command) is not Call:
+            self._caller = current_owner()
         if flags & HAS_SITE and type(command) is Call:
             task, actor = ("", "") if ray_tasks is None else ray_tasks.names_of(command.owner)
             # The caller is free to go on if another task waits for it, as in ``asyncio.gather``.
@@ -209,6 +220,18 @@ class PendingCall:
             self.timeout_s, self.deadline_s = timeout_s, time.monotonic() + timeout_s
         if wait_s is not None:
             self.wait_s = wait_s
+
+    @property
+    def caller(self) -> str:
+        """The thread or task that has made the call, as ``current_owner`` names it. Only set with ``about``."""
+        return self.command.owner if type(self.command) is Call else self._caller
+
+    def send_through_log(self) -> None:
+        """Turn the call of a ``@readonly`` method into a command for the log."""
+        assert type(self.command) is Call
+        self.command = replace(self.command, was_read=True)
+        self.readonly = False
+        self.entry = None
 
     def start_span(self) -> CallSpan | None:
         """Start the span of a method's or a constructor's call, if an OpenTelemetry span is recording here."""
@@ -444,6 +467,8 @@ class Window:
         self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
         self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
+        #: The coroutines that are in ``turn``. A new one must not pass them, even if there is room.
+        self.waiting: set[object] = set()
 
     @property
     def is_empty(self) -> bool:
@@ -491,11 +516,16 @@ class Window:
 
         The coroutines of one event loop proceed in order of arrival, and only the first of them polls.
         """
-        async with self._queues.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
-            while self.is_full:
-                if self._is_for_parking:
-                    raise self._refusal()
-                await asyncio.sleep(_POLL_S)
+        waiter = object()
+        try:
+            self.waiting.add(waiter)
+            async with self._queues.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+                while self.is_full:
+                    if self._is_for_parking:
+                        raise self._refusal()
+                    await asyncio.sleep(_POLL_S)
+        finally:
+            self.waiting.discard(waiter)
 
     def _refusal(self) -> Overloaded:
         kind = "calls that may wait" if self._is_for_parking else "calls"

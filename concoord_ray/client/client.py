@@ -239,7 +239,7 @@ class Client:
                 span.end(call.ending)
 
     def _run_call(self, call: PendingCall) -> None:
-        if not self._inbox and self.tracker.newest is None:  # Else it could overtake an earlier call.
+        if not self._inbox and self.tracker.may_pass(call):  # Else it could overtake an earlier call.
             self._fast_path.attempt(call)
             if call.ending is not None:
                 return
@@ -257,10 +257,10 @@ class Client:
     def run_briefly(self, call: PendingCall, wait_s: float) -> bool:
         """Start a call, and return whether it has ended within ``wait_s``.
 
-        This does not wait on an event loop. Nor does it wait while an earlier call is unanswered, so only the first
-        call of a burst waits.
+        This does not wait on an event loop. Nor does it wait while an earlier call has not had its turn, so only the
+        first call of a burst waits.
         """
-        if (self._inbox and self._has_called) or self.tracker.newest is not None or asyncio._get_running_loop():
+        if (self._inbox and self._has_called) or not self.tracker.may_pass(call) or asyncio._get_running_loop():
             self.begin(call)
             return False
         until_s = time.monotonic() + wait_s
@@ -286,7 +286,7 @@ class Client:
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
 
         ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.signatures.longest_wait_s``.
-        ``about`` is the called object, for a trace.
+        ``about`` is the called object, for a trace and for ``held_calls``.
         """
         call = PendingCall(command, readonly, flags, timeout_s, wait_s, about=about)
         try:
@@ -308,12 +308,15 @@ class Client:
         about: ObjectInfo | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        call = PendingCall(command, readonly, flags, timeout_s, wait_s, line=line, about=about)
-        window = self.windows[flags & PARKS]
+        return await self.run_async(PendingCall(command, readonly, flags, timeout_s, wait_s, line=line, about=about))
+
+    async def run_async(self, call: PendingCall, begin: Callable[[PendingCall], None] | None = None) -> Any:
+        """Do the same for a call that is made already. ``begin`` starts it, if the method of that name is not to."""
+        window = self.windows[call.flags & PARKS]
         try:
             window.enter(call)
             ended = call.awaitable()
-            self.begin(call)
+            (begin or self.begin)(call)
             await ended
             return call.result()
         except BaseException:

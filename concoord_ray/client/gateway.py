@@ -162,7 +162,7 @@ class GatewayRole(LeaderClient):
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
-            serving = Serving(self.leader, self.requests.leading)
+            serving = Serving(self.leader, self.requests.leading, has_receipts=True)
             self.messenger.send(member, serving if self._greeting == Serving() else self._greeting)
 
     @override
@@ -263,6 +263,8 @@ class GatewayClient:
         self._index = index
         #: The gateway, while this process is connected to it. The gateway does not retire meanwhile.
         self.member: Member | None = None
+        #: ``Serving.has_receipts`` of the last gateway.
+        self.has_receipts = False
         #: The client's parameters when it connected to ``member``. The name of that gateway's actor follows from them.
         self.boot = node.boot
         #: The calls whose refs have not resolved, by key.

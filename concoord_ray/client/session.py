@@ -14,6 +14,10 @@ After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost``
 is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
 progress (``HandingOver``), which replicas give in answer to probes.
 
+Requests are executed in the order of their submission. Each names, in ``Entry.after``, the *pipelined* request that was
+sent before it (see ``call_order``), so these form a chain. The chain is never broken: if one of its requests is given
+up, a no-op with the same seq takes its place. That also keeps a late copy of the request from running after the others.
+
 A request that the leader's release would not understand is held back, and fails with ``OtherVersion``. That is decided
 anew for each leader, since a restart or a hand-over may change the release.
 
@@ -22,6 +26,9 @@ One of them is sent for each reply that arrives. In addition, a round of several
 ``retransmit_interval_s``. A round is twice as large as the last if the leader has refused no request since then, and
 half as large otherwise. While there is a leader, waiting requests fail only if it answers nothing but ``Busy`` for
 ``quorum_timeout_s``: with ``Overloaded``, or with ``OutcomeUnknown`` if an earlier leader may have executed them.
+
+A pipelined call that meets a limit of the state machine is ``DEFERRED``, and waits in the same way. After
+``quorum_timeout_s`` it is sent once more, to be refused for good.
 """
 
 from __future__ import annotations
@@ -35,10 +42,21 @@ from collections.abc import Callable
 from typing import NamedTuple, Union
 
 import msgspec
+from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, FrameTooLarge, OtherVersion, OutcomeUnknown, Overloaded, QuorumLost
-from concoord_ray.protocol.commands import Acknowledge, Command, Entry, OpenSession, encode_message
+from concoord_ray.protocol.commands import (
+    DEFERRED,
+    OUT_OF_ORDER,
+    REFUSED,
+    Acknowledge,
+    Command,
+    Entry,
+    OpenSession,
+    decode_refusal,
+    encode_message,
+)
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.protocol.messages import (
     Busy,
@@ -286,6 +304,16 @@ class _Pending(msgspec.Struct, gc=False):
     is_waiting: bool = False
     #: The entry's command, unless every release knows it.
     command: Command | None = None
+    #: Whether it stays after it has failed for lack of a leader or of room, as a release does.
+    persists: bool = False
+    #: Whether ``Entry.after`` is final. It is set when the request is first sent.
+    has_place: bool = False
+    #: Whether later requests may name it in ``Entry.after``.
+    is_in_chain: bool = False
+    #: Whether it was given up, and is only the no-op that keeps the chain whole.
+    is_void: bool = False
+    #: When it was first ``DEFERRED``.
+    deferred_at_s: float = math.inf
 
     @property
     def may_have_run(self) -> bool:
@@ -294,6 +322,7 @@ class _Pending(msgspec.Struct, gc=False):
 
 #: The number of refused requests that the first retry sends.
 _FIRST_OFFER = 16
+_NO_OP = encode_message(Acknowledge())
 
 
 class RequestSender:
@@ -324,6 +353,10 @@ class RequestSender:
         self.leadership = Leadership(config, now_s, unreachable)
         self._pending: dict[Key, _Pending] = {}
         self._orders = 0
+        #: By session, the seqs that the next request has to follow. They stand for all earlier ones in the chain.
+        self._chain_ends: dict[int, tuple[int, ...]] = {}
+        #: Whether a call was ``DEFERRED``, perhaps for the results that this process has not acknowledged yet.
+        self.wants_acks = False
         #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
         self._waiting: list[tuple[int, Key]] = []
         self._offer = _FIRST_OFFER
@@ -351,14 +384,18 @@ class RequestSender:
         return None if command is None or is_older(RELEASE, leading.release) else refusal_of(command, leading.release)
 
     def submit(
-        self, message: Request | Read, now_s: float, *, was_sent: bool = False, command: Command | None = None
+        self,
+        message: Request | Read,
+        now_s: float,
+        *,
+        was_sent: bool = False,
+        command: Command | None = None,
+        persists: bool = False,
     ) -> None:
         """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
 
-        ``command`` is what the entry has encoded. It is needed unless every release knows it.
-
-        If the same request is pending already, its timeout starts again, and its earlier sends still count for
-        ``may_have_run``.
+        ``command`` is what the entry has encoded. It is needed unless every release knows it. A request that
+        ``persists`` keeps its place after it was reported as ``Failed`` for lack of a leader or of room.
         """
         size_bytes = len(message.entry.command)
         if size_bytes > self.max_payload_bytes:
@@ -372,20 +409,33 @@ class RequestSender:
             return
         self._orders += 1
         key = message.entry.session, message.entry.seq
-        pending = _Pending(message, now_s, self._orders, 1 if was_sent else 0, command=command)
-        before = self._pending.get(key)
-        if before is not None:
-            pending.sent += before.sent
-        self._pending[key] = pending
+        pending = self._pending[key] = _Pending(
+            message, now_s, self._orders, 1 if was_sent else 0, command=command, persists=persists
+        )
         if self._waiting:
+            self.drop(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
             self._wait(key, pending)
         else:
             self._send(pending)
+
+    def submit_acks(self, entry: Entry, now_s: float) -> None:
+        """Send an ``Acknowledge``. It follows no other request, since those may be waiting for it."""
+        self._orders += 1
+        pending = self._pending[entry.session, entry.seq] = _Pending(
+            Request(entry), now_s, self._orders, has_place=True
+        )
+        self.wants_acks = False
+        self._send(pending)
 
     def may_have_run(self, session: int, seq: int) -> bool:
         """Return whether a leader may have executed this request."""
         pending = self._pending.get((session, seq))
         return pending is not None and pending.may_have_run
+
+    def is_in_chain(self, session: int, seq: int) -> bool:
+        """Return whether later requests wait for this one. An acknowledgement of it would let them go too early."""
+        pending = self._pending.get((session, seq))
+        return pending is not None and pending.is_in_chain
 
     def is_catching_up(self, seq: int, since_s: float) -> bool:
         """Return whether the leader is still working through this process's commands that precede ``seq``.
@@ -397,9 +447,17 @@ class RequestSender:
 
     def forget(self, session: int, seq: int) -> None:
         """Drop a request whose reply nobody waits for any more."""
-        pending = self._pending.pop((session, seq), None)
-        if pending is not None:
-            self.drop(pending.message.entry)
+        pending = self._pending.get((session, seq))
+        if pending is None or pending.is_void:
+            return
+        entry = pending.message.entry
+        self.drop(entry)
+        if pending.is_in_chain:
+            pending.message = Request(Entry(session, seq, (), _NO_OP, entry.after))
+            pending.command = None
+            pending.is_void = True
+        else:
+            del self._pending[session, seq]
 
     def take_lost_acks(self, session: int) -> list[Acks]:
         """Remove and return the acknowledgements that ``drop`` has saved for ``session``, to be sent again."""
@@ -413,13 +471,42 @@ class RequestSender:
 
     def answered(self, reply: Reply, now_s: float) -> None:
         """Handle a reply, whoever has brought it."""
-        if self._pending.pop((reply.session, reply.seq), None) is not None:
+        key = reply.session, reply.seq
+        pending = self._pending.get(key)
+        if pending is None or (reply.outcome is REFUSED and self._is_to_send_again(pending, reply, now_s)):
+            return
+        del self._pending[key]
+        if pending.is_in_chain and reply.seq in (ends := self._chain_ends.get(reply.session, ())):
+            if len(ends) == 1:
+                del self._chain_ends[reply.session]
+            else:
+                self._chain_ends[reply.session] = tuple(seq for seq in ends if seq != reply.seq)
+        if not pending.is_void:
             self.endings.append(reply)
-            self._busy_since_s = None
-            if reply.seq > 0 and reply.session:
-                self.replied_at_s, self._replied_seq = now_s, reply.seq
-            if self._waiting:
-                self._send_waiting(1)
+        self._busy_since_s = None
+        if reply.seq > 0 and reply.session:
+            self.replied_at_s, self._replied_seq = now_s, reply.seq
+        if self._waiting:
+            self._send_waiting(1)
+
+    def _is_to_send_again(self, pending: _Pending, refusal: Reply, now_s: float) -> bool:
+        """Handle the refusals of which the session keeps no record, and return whether this was one of them."""
+        key = refusal.session, refusal.seq
+        error = decode_refusal(refusal.payload).error
+        if error == DEFERRED:
+            self._deferred(key, pending, now_s)
+            return True
+        if error == FrameTooLarge.__name__ and pending.is_in_chain:  # The leader has kept it out of the log.
+            if not pending.is_void:
+                self.endings.append(refusal)
+            self.forget(*key)
+        elif error != OUT_OF_ORDER:
+            return False
+        if self._waiting:
+            self._wait(key, pending)
+        else:  # All that it has to follow has been sent to this leader.
+            self._send(pending)
+        return True
 
     def receive(self, index: int, message: ServiceMessage, now_s: float) -> None:
         """Handle a message from the replica at ``index``."""
@@ -467,15 +554,32 @@ class RequestSender:
             cutoff_s = now_s - self._config.quorum_timeout_s
             for key, pending in list(self._pending.items()):
                 if pending.since_s <= cutoff_s:
-                    self.forget(*key)
-                    self.endings.append(Failed(*key, self._no_leader(pending)))
+                    self._time_out(key, pending, self._no_leader(may_have_run=pending.may_have_run), now_s)
+
+    def error_for_unsent(self, now_s: float) -> ConcoordError | None:
+        """Return the error for a call that has waited ``quorum_timeout_s`` to be submitted; None if it may wait on."""
+        timeout_s = self._config.quorum_timeout_s
+        if self.leadership.leaderless_s(now_s) > timeout_s and not self.leadership.is_handing_over(now_s):
+            return self._no_leader(may_have_run=False)
+        if self._busy_since_s is not None and now_s - self._busy_since_s >= timeout_s:
+            return self._too_busy(may_have_run=False)
+        return None
 
     def fail_unsent(self, error: ConcoordError) -> None:
         """Fail the requests that no leader can have executed."""
         for key, pending in list(self._pending.items()):
-            if not pending.may_have_run:
+            if not (pending.may_have_run or pending.is_void):
                 self.forget(*key)
                 self.endings.append(Failed(*key, error))
+
+    def _time_out(self, key: Key, pending: _Pending, error: ConcoordError, now_s: float) -> None:
+        if pending.is_void:
+            return
+        self.endings.append(Failed(*key, error))
+        if pending.persists:
+            pending.since_s = now_s
+        else:
+            self.forget(*key)
 
     # Retries while the leader is busy.
 
@@ -486,6 +590,20 @@ class RequestSender:
         pending.sent = max(0, pending.sent - 1)
         if self._busy_since_s is None:
             self._busy_since_s = now_s
+        self.drop(pending.message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
+        self._back_off(key, pending, now_s)
+
+    def _deferred(self, key: Key, pending: _Pending, now_s: float) -> None:
+        self.wants_acks = True
+        pending.deferred_at_s = min(pending.deferred_at_s, now_s)
+        if now_s - pending.deferred_at_s >= self._config.quorum_timeout_s:
+            # The requests behind it have waited too. If each waited as long again, a burst could take hours to fail.
+            for other in self._pending.values():
+                if other.is_in_chain:
+                    other.message = Request(replace(other.message.entry, may_defer=False))
+        self._back_off(key, pending, now_s)
+
+    def _back_off(self, key: Key, pending: _Pending, now_s: float) -> None:
         if not self._waiting:
             self._offer_at_s = now_s + self._config.retransmit_interval_s
         self._was_refused = True
@@ -501,7 +619,7 @@ class RequestSender:
             return
         cutoff_s = now_s - self._config.quorum_timeout_s
         if self._busy_since_s is not None and self._busy_since_s <= cutoff_s:
-            self._give_up(cutoff_s)
+            self._give_up(now_s)
         if now_s >= self._offer_at_s:
             self._offer_at_s = now_s + self._config.retransmit_interval_s
             self._offer = max(1, self._offer // 2) if self._was_refused else self._offer * 2
@@ -519,29 +637,27 @@ class RequestSender:
         if not self._waiting:
             self._offer = _FIRST_OFFER
 
-    def _give_up(self, cutoff_s: float) -> None:
-        """Fail the waiting requests that were made before ``cutoff_s``, because the leader keeps answering ``Busy``.
+    def _give_up(self, now_s: float) -> None:
+        """Fail the requests that have waited for ``quorum_timeout_s``, because the leader keeps answering ``Busy``.
 
         A slow replica may be holding up the log, or user code may be holding up the leader.
         """
+        cutoff_s = now_s - self._config.quorum_timeout_s
+        for _, key in sorted(self._waiting):
+            pending = self._pending.get(key)
+            if pending is not None and pending.since_s <= cutoff_s and not pending.is_void:
+                self._time_out(key, pending, self._too_busy(may_have_run=pending.may_have_run), now_s)
+        self._waiting = [(order, key) for order, key in self._waiting if key in self._pending]
+        heapq.heapify(self._waiting)
+
+    def _too_busy(self, *, may_have_run: bool) -> ConcoordError:
         text = (
             f"The leader has been too busy to take this call for {self._config.quorum_timeout_s:.0f} s. "
             f"concoord.status() says what it executes, and which replica is behind."
         )
-        waiting, self._waiting = self._waiting, []
-        for order, key in waiting:
-            pending = self._pending.get(key)
-            if pending is None or pending.since_s > cutoff_s:
-                self._waiting.append((order, key))
-                continue
-            self.forget(*key)
-            error: ConcoordError = Overloaded(f"{text} It was not executed; retry later.")
-            if pending.may_have_run:
-                error = OutcomeUnknown(
-                    f"{text} An earlier leader may have executed it: check the object before a retry."
-                )
-            self.endings.append(Failed(*key, error))
-        heapq.heapify(self._waiting)
+        if may_have_run:
+            return OutcomeUnknown(f"{text} An earlier leader may have executed it: check the object before a retry.")
+        return Overloaded(f"{text} It was not executed; retry later.")
 
     # Sending to the leader.
 
@@ -549,13 +665,39 @@ class RequestSender:
         if self.leader is None:
             return
         if self.is_other_release and (refusal := self.refusal_of(pending.command)) is not None:
-            entry = pending.message.entry
-            unknown = OutcomeUnknown(f"An earlier leader may have executed this call. It cannot be repeated: {refusal}")
-            self.forget(entry.session, entry.seq)
-            self.endings.append(Failed(entry.session, entry.seq, unknown if pending.may_have_run else refusal))
-            return
+            self._hold_back(pending, refusal)
+            if not pending.is_void or self.refusal_of(None) is not None:
+                return
+        if not pending.has_place:
+            self._give_place(pending)
         pending.sent += 1
         self.outbox.append((self.leader, pending.message))
+
+    def _hold_back(self, pending: _Pending, refusal: OtherVersion) -> None:
+        """Fail a request that the leader's release would not understand."""
+        if pending.is_void:
+            return
+        entry = pending.message.entry
+        unknown = OutcomeUnknown(f"An earlier leader may have executed this call. It cannot be repeated: {refusal}")
+        self.endings.append(Failed(entry.session, entry.seq, unknown if pending.may_have_run else refusal))
+        self.forget(entry.session, entry.seq)
+
+    def _give_place(self, pending: _Pending) -> None:
+        """Put a request behind the chain, and at its end if it is pipelined.
+
+        This happens only when it is first sent. So the requests that fail while there is no leader leave no no-ops.
+        """
+        pending.has_place = True
+        entry = pending.message.entry
+        if type(pending.message) is Read:
+            return
+        ends = self._chain_ends.get(entry.session, ())
+        if ends:
+            pending.message = Request(replace(entry, after=ends))
+        if entry.may_defer:
+            pending.is_in_chain = True
+            # The copy that the fast path has sent follows nothing, so its execution says nothing about the others.
+            self._chain_ends[entry.session] = (*ends, entry.seq) if pending.sent else (entry.seq,)
 
     def _follow(self) -> None:
         """Send all unanswered requests to the leader if it has changed."""
@@ -568,10 +710,10 @@ class RequestSender:
             pending.is_waiting = False
             self._send(pending)
 
-    def _no_leader(self, pending: _Pending) -> ConcoordError:
+    def _no_leader(self, *, may_have_run: bool) -> ConcoordError:
         reason, advice = self.leadership.absence()
         waited = f"No leader was found for {self._config.quorum_timeout_s:.0f} s: {reason}."
-        if pending.may_have_run:
+        if may_have_run:
             return OutcomeUnknown(
                 f"{waited} The last leader may or may not have executed this call, or may yet. Check "
                 f"concoord.status() and the object before a retry."
@@ -635,7 +777,7 @@ class ClientSession:
         """Return whether this is the reply to ``open``."""
         return ending.session == 0 and ending.seq == self._nonce
 
-    def entry(self, command: Command, *, readonly: bool = False) -> Entry:
+    def entry(self, command: Command, *, readonly: bool = False, is_pipelined: bool = False) -> Entry:
         """Give a command the session's next seq, and return the entry, which is then to be given to ``RequestSender``.
 
         The entry's reply must be acknowledged. Reads have separate, negative numbers: they never enter the log, and
@@ -646,7 +788,7 @@ class ClientSession:
         encoded = encode_message(command)  # First, so that a failure uses up no seq and loses no acknowledgements.
         if readonly:
             return Entry(self.id, next(self._reads), (), encoded)
-        return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded)
+        return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded, (), is_pipelined)
 
     def _take_acknowledgements(self) -> Acks:
         self._acknowledge_at_s = None  # First, or this could erase a time that another thread has just set.
@@ -704,5 +846,5 @@ class ClientSession:
             self._keep_alive_at_s = now_s + self._keep_alive_interval_s
             keep_alive = KeepAlive(self.id, int(now_s * 1e9), RELEASE, limits())
             self._requests.outbox.append((self._requests.leader, keep_alive))
-        if self._acknowledge_at_s is not None and now_s >= self._acknowledge_at_s:
-            self._requests.submit(Request(self.entry(Acknowledge())), now_s)
+        if self._acknowledge_at_s is not None and (now_s >= self._acknowledge_at_s or self._requests.wants_acks):
+            self._requests.submit_acks(self.entry(Acknowledge()), now_s)

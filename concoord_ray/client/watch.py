@@ -15,7 +15,7 @@ from concoord_ray.client.calls import PARKS
 from concoord_ray.client.client import Client
 from concoord_ray.errors import CallTimeout, HistoryLost, OutcomeUnknown, ResultTooLarge
 from concoord_ray.protocol.changes import Change, Watch
-from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.commands import Call, ObjectInfo
 from concoord_ray.runtime.signatures import seconds_of
 
 K = TypeVar("K")
@@ -28,6 +28,9 @@ _FEWEST, _MOST = 100, 10_000
 
 class _WatchedHandle(Protocol):
     """The handle or proxy of a watched object."""
+
+    def concoord_info(self) -> ObjectInfo:
+        """Return the object's description."""
 
     def concoord_caller(self) -> tuple[Client, Callable[[str, tuple[Any, ...], dict[str, Any]], Call]]:
         """Return the client, and a function that makes a command from a method's name and arguments."""
@@ -121,7 +124,8 @@ class WatchMethod:
         """Start a watch. This blocks for one call, which makes the object record its changes from then on."""
         client, make = self._watched.concoord_caller()
         reader = _new_reader(key=key, prefix=prefix)
-        latest = client.call(make("version", (), reader), wait_s=seconds_of(timeout))
+        about = self._watched.concoord_info()
+        latest = client.call(make("version", (), reader), wait_s=seconds_of(timeout), about=about)
         return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     async def aio(
@@ -130,7 +134,8 @@ class WatchMethod:
         """Start a watch without blocking the event loop."""
         client, make = self._watched.concoord_caller()
         reader = _new_reader(key=key, prefix=prefix)
-        latest = await client.call_async(make("version", (), reader), wait_s=seconds_of(timeout))
+        about = self._watched.concoord_info()
+        latest = await client.call_async(make("version", (), reader), wait_s=seconds_of(timeout), about=about)
         return _WatchByCalls(self._watched, client.boot.ensemble, reader, latest if after is None else after, timeout)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:

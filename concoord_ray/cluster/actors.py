@@ -60,7 +60,7 @@ from concoord_ray.roles.member_directory import (
     gateway_index,
 )
 from concoord_ray.roles.messaging import exit_broken
-from concoord_ray.roles.wire import Result
+from concoord_ray.roles.wire import WITH_RECEIPT, Result
 
 if TYPE_CHECKING:
     from concoord_ray.archive.manifest import Successor
@@ -640,10 +640,12 @@ class GatewayActor(RoleActor):
     async def collect(self) -> Any:
         """Return the result of one call, as the value of this task's ObjectRef.
 
-        The call is identified by the id of this task, because an argument would cost a quarter of a Ray call.
+        The call is identified by the id of this task, because an argument would cost a quarter of a Ray call. For the
+        same reason the task's name says whether it has a second ObjectRef, the receipt (``caller.gateway_refs``).
         """
         gateway = await self._gateway()
-        return await gateway.collect(str(self._context.get_task_id()))
+        value = await gateway.collect(str(self._context.get_task_id()))
+        return (value, None) if self._context.get_task_name() == WITH_RECEIPT else value
 
     async def post(self, key: str, result: Result, tokens: list[object]) -> None:
         """Deliver a result to the ``collect`` task whose id is ``key``.

@@ -26,8 +26,10 @@ Exactly once:
   ``OutcomeUnknown``.
 - R7. A cancellation is a command in the log. It takes a waiting call out of its queue, stops a call that has not
   executed yet, and gives back a grant whose reply is not acknowledged. Any other effect of the call stays.
-- R8. Only the leader knows which client waits for which reply, so clients send unanswered calls again after a change of
-  leader. A waiting call keeps its place in the queue. Calls that were in flight together may execute in another order.
+- R8. A caller's calls take effect in the order in which it made them. Only the leader knows which client waits for
+  which reply, so clients send unanswered calls again after a change of leader. The log may then have them in any order,
+  as it may after ``Busy``. So an entry names those that it must follow, and is executed only after them; a waiting call
+  has been executed, and keeps its place in the queue. The client orders its reads itself (``client.call_order``).
 - R9. A call ends with ``QuorumLost`` only if it was never sent to a leader, so that a retry is safe. If it may have
   executed, it ends with ``OutcomeUnknown``.
 - R10. What a method changed before it raised stays changed, on every replica alike, as with an ordinary Python object.

@@ -34,7 +34,7 @@ RULES_VERSION = 5
 ENTROPY_BYTES = 32
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """One command of one session. ``acks`` are ranges [first, last] of seqs whose replies the client has.
 
     Session 0 stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``Keep`` use it.
@@ -44,6 +44,16 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seq: int
     acks: tuple[tuple[int, int], ...]
     command: bytes
+    #: The seqs of the session's commands that must be executed first. Until they are, this one gets ``OUT_OF_ORDER``.
+    after: tuple[int, ...] = ()
+    #: Whether the command gets ``DEFERRED`` in place of Overloaded, so that it can be sent again with its seq.
+    may_defer: bool = False
+
+
+#: Two values of ``Refusal.error`` that are no errors. The session records neither, and so the commands that come after
+#: the entry wait until its client has sent it again (Rule R8).
+OUT_OF_ORDER = "OutOfOrder"
+DEFERRED = "Deferred"
 
 
 class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -221,6 +231,9 @@ class MethodFlag(IntFlag):
     BY_RECEIPT = 1024
     #: Leaves a line in the leader's log, which names the call's site.
     AUDITED = 2048
+    #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same of these, or none.
+    OUT_OF_ORDER = 1 << 14
+    IN_ORDER = 1 << 15
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):

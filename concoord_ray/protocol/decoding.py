@@ -55,7 +55,7 @@ def _decode_large_batch(value: bytes) -> Batch:
     entries = []
     for each in batch.entries:
         command = each.command if len(each.command) > LARGE_BYTES else bytes(each.command)
-        entries.append(Entry(each.session, each.seq, each.acks, command))
+        entries.append(Entry(each.session, each.seq, each.acks, command, each.after, each.may_defer))
     return replace(batch, entries=tuple(entries))
 
 

@@ -113,10 +113,8 @@ def _sees_ends() -> bool:
 
 
 def _hears_of_drops() -> bool:
-    dropped, ended = threading.Event(), threading.Event()
-    kept = ray.put(None)  # Ray's core would end this process if the ref were gone before it has read the value.
-    worker.on_end(kept, lambda _: ended.set(), lambda: None)
-    return ended.wait(_PATIENCE_S) and bool(worker.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
+    dropped = threading.Event()
+    return bool(worker.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
 
 
 def _makes_refs() -> bool:

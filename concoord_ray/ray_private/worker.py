@@ -352,33 +352,36 @@ def before_disconnect(leave: Callable[[], None]) -> bool:
     return True
 
 
-def on_end(
-    ref: ray.ObjectRef[Any], ended: Callable[[BaseException | None], None], dropped: Callable[[], None] | None = None
-) -> None:
-    """Call ``ended`` when the result of ``ref`` has arrived, with the error if it is one.
+def on_drop(ref: ray.ObjectRef[Any], dropped: Callable[[], None]) -> None:
+    """Have Ray call ``dropped``, on a thread of its own, when the last reference to ``ref`` in any process is gone.
 
-    Call ``dropped`` if the last reference to ``ref`` in any process is gone before the result arrives, so that nobody
-    can read the result. Ray runs both callbacks on threads of its own. The ref's own future, which ``await ref`` uses,
-    counts as a reference until the result has arrived, even if the waiting was cancelled.
+    The ref's own future, which ``await ref`` uses, counts as a reference until the result has arrived, even if the
+    waiting was cancelled.
 
     If Ray's internals change: ``dropped`` is never called. If the ObjectRef of an acquire is dropped, the lock or
     permit then stays held until the process ends.
     """
-    has_ended = False
+    with contextlib.suppress(*signs_of_change()):
+        find(_WORKER, _ADD_DROPPED)(ref, lambda _: dropped())
+
+
+def on_end_unheld(ref: ray.ObjectRef[Any], ended: Callable[[BaseException | None], None]) -> None:
+    """Call ``ended`` when ``ref`` has resolved, with its error if it has one, and do not keep it alive until then.
+
+    This is only for the gateways of release 0.4.0. Ray aborts the process if the ref is freed just as a large value
+    arrives, or one that contains a ref.
+
+    If Ray's internals change: the ref is kept alive, so dropping it cancels nothing.
+    """
 
     def complete(result: Any) -> None:
-        nonlocal has_ended
-        has_ended = True
         is_raised = isinstance(result, ray.exceptions.RayTaskError)
         error = result.as_instanceof_cause() if is_raised else result
         ended(error if isinstance(error, ray.exceptions.RayError) else None)
 
     try:
-        if dropped is not None:
-            find(_WORKER, _ADD_DROPPED)(ref, lambda _: None if has_ended else dropped())
         cast("Any", ref)._on_completed(complete)
     except signs_of_change():
-        has_ended = True  # The future keeps the ref until its result has arrived.
         ref.future().add_done_callback(lambda future: ended(future.exception()))
 
 

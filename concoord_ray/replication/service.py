@@ -79,6 +79,8 @@ from concoord_ray.replication.state_copies import Copies
 #: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32
 _ACK_BYTES = 18
+#: The size of each seq in ``Entry.after``.
+_SEQ_BYTES = 9
 
 _MAX_BATCH_COMMANDS = 4096
 #: The most calls that a batch lists as having raised.
@@ -93,7 +95,7 @@ _DIGEST_BYTES = 128
 
 def size_of(entry: Entry) -> int:
     """Return an upper bound for an entry's encoded size in a batch, assuming realistic session ids and seqs."""
-    return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks)
+    return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks) + _SEQ_BYTES * len(entry.after)
 
 
 class Backlog:

@@ -88,6 +88,10 @@ class RefUpdate(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field=
     resolved: list[str]
 
 
+#: The name of a gateway's ``collect`` task that returns a receipt too (``caller.gateway_refs``).
+WITH_RECEIPT = "collect_with_receipt"
+
+
 class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="type"):
     """Gateway to client: I will not retire while you are connected."""
 
@@ -95,6 +99,8 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
     leader: Member | None = None
     #: That replica's announcement.
     leading: Leading | None = None
+    #: Whether its tasks can return receipts (``caller.gateway_refs``). Those of release 0.4.0 cannot.
+    has_receipts: bool = False
 
 
 class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_field="type"):
@@ -149,6 +155,7 @@ _To = TypeVar("_To")
 #: The maximum size of a ``Burst``, and an upper bound for the size of a message without its command or payload.
 _BURST_BYTES = 16 << 10
 _MESSAGE_BYTES = 36
+_SEQ_BYTES = 9
 
 
 def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> list[tuple[_To, ServiceMessage]]:
@@ -161,7 +168,7 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
         if type(message) is Reply:
             size_bytes = _MESSAGE_BYTES + len(message.payload) + len(message.output)
         elif (type(message) is Request or type(message) is Read) and not message.entry.acks:
-            size_bytes = _MESSAGE_BYTES + len(message.entry.command)
+            size_bytes = _MESSAGE_BYTES + len(message.entry.command) + _SEQ_BYTES * len(message.entry.after)
         else:
             joined.append((to, message))
             room_bytes = 0

@@ -66,6 +66,9 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
 
     waits, in_caller = updated(about.waits, declared.waits), updated(about.in_caller, declared.in_caller)
     stores = declared.stores if stored_shapes(cls) else {}
+    # The bits of ``allow_out_of_order_execution`` belong to the object, and are the same on all its methods.
+    order = next(iter(methods.values()), 0) & int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER)
+    flags = {name: bits | order for name, bits in flags.items()}
     return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller, stores=stores)
 
 

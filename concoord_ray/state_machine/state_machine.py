@@ -24,6 +24,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     Diverged,
     OutcomeUnknown,
+    Overloaded,
     ProtocolViolation,
 )
 from concoord_ray.paxos.log import NEVER
@@ -35,8 +36,10 @@ from concoord_ray.protocol.clocks import TICK_NS, Clocks
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
+    DEFERRED,
     LARGE_BYTES,
     NO_SLOT_AFTER,
+    OUT_OF_ORDER,
     REFUSED,
     RULES_VERSION,
     Acknowledge,
@@ -63,11 +66,14 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     OpenSession,
     Quarantine,
+    Refusal,
     Reinstate,
     Resize,
     Resume,
     SetLease,
     Upgrade,
+    decode_refusal,
+    encode_message,
 )
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
@@ -99,6 +105,9 @@ from concoord_ray.state_machine.tables.sessions import Answer, Session
 _TOKENS_IN_LOG = 1 << 24
 #: How many recoveries the state remembers.
 _RECOVERIES_KEPT = 100
+
+_OUT_OF_ORDER = Answer(REFUSED, encode_message(Refusal(OUT_OF_ORDER, "")))
+_DEFERRED = Answer(REFUSED, encode_message(Refusal(DEFERRED, "")))
 
 #: Executes a command, given its session and seq. Returns the answer, or None if the call is parked or answered already.
 _CommandHandler = Callable[[Session, int, Any], "Answer | None"]
@@ -344,6 +353,10 @@ class StateMachine:
                 if reply is not None:
                     calls.applied.replies.append(reply)
                 return
+            # An earlier call was refused as ``Busy``, or lost with its slot at a change of leader (Rule R8).
+            if entry.after and not session.has_executed(entry.after):
+                calls.reply_once(entry, _OUT_OF_ORDER)
+                return
         try:
             command = (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
@@ -399,7 +412,9 @@ class StateMachine:
         if answer is None:
             answer = self._handlers[type(command)](session, entry.seq, command)
         if answer is not None:
-            if session.id in state.sessions:
+            if entry.may_defer and type(command) is Call and _is_overloaded(answer):
+                calls.reply_once(entry, _DEFERRED)  # A retry under a new seq would come after its caller's later calls.
+            elif session.id in state.sessions:
                 calls.keep(session, entry.seq, answer)
             else:  # The command has ended its own session.
                 calls.reply_once(entry, answer)
@@ -652,6 +667,10 @@ class StateMachine:
         temporary.calls.marker = Marker()
         temporary.restore(data, skip)
         return temporary
+
+
+def _is_overloaded(answer: Answer) -> bool:
+    return answer.outcome is REFUSED and decode_refusal(answer.payload).error == Overloaded.__name__
 
 
 def _refuse_other(_session: Session, _seq: int, command: Command) -> Answer:

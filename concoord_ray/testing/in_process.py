@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 from weakref import WeakSet
 
+import ray
 from msgspec.structs import replace
 from typing_extensions import override
 
@@ -105,7 +106,7 @@ class _SteppingClient(Client):
         If the call is refused, it stays unanswered, and the client's loop sends it again, as after the fast path.
         """
         self.replica.settle()
-        entry = None if self.is_closed else self.tracker.number(call)
+        entry = None if self.is_closed or self.tracker.is_held_back(call) else self.tracker.number(call)
         if entry is None or len(entry.command) > self.boot.config.max_payload_bytes:
             return
         call.may_be_sent = not call.readonly
@@ -131,12 +132,22 @@ class _LocalConnection(EnsembleConnection):
     def _make_ref(self, call: PendingCall, finished: Callable[[], None]) -> LocalRef:
         client = self.client
         client.with_refs.add(call)
-        client.clock.note_call(call, client.replica)  # A call with refs as arguments does not go through ``begin``.
+        client.clock.note_call(
+            call, client.replica
+        )  # A call whose argument has an error does not go through ``begin``.
         return LocalRef(client.replica, client.clock, call, finished)
 
     @override
     def is_usable(self) -> bool:
         return not self.client.is_closed
+
+    @override
+    def are_ready(self, refs: list[ray.ObjectRef[Any]]) -> bool:
+        """Do not ask ``ray.wait``, since the clock would take that for a caller that polls."""
+        if not all(ref.settled_future().done() for ref in refs if isinstance(ref, LocalRef)):
+            return False
+        of_ray = [ref for ref in refs if not isinstance(ref, LocalRef)]
+        return not of_ray or super().are_ready(of_ray)
 
     @override
     def check_has_ray(self) -> None:

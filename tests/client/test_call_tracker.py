@@ -106,8 +106,12 @@ class Process:
         self.tracker.begin(call)
         self.tracker.perform()
         assert call.entry is not None
-        self.sent[:] = [each for each in self.sent if getattr(each[1], "entry", None) != call.entry]
+        self.sent[:] = [(to, message) for to, message in self.sent if _seq_of(message) != call.entry.seq]
         return call.entry.acks
+
+
+def _seq_of(message: WireMessage) -> int | None:
+    return message.entry.seq if isinstance(message, Request) else None
 
 
 def acquire(owner: str) -> Call:

@@ -95,7 +95,7 @@ def test_background_work_is_dropped_only_if_the_interpreter_is_exiting() -> None
 def test_a_brief_wait_needs_no_other_thread(here: Members) -> None:
     fast_path(here)
     call = PendingCall(calling(here.create(Counter).object_id, "increment"))
-    until(lambda: here.client.tracker.newest is None)
+    until(lambda: here.client.tracker._order.is_clear)
     with loop_held(here):
         assert here.client.run_briefly(call, 1.0)
     assert call.result() == 1

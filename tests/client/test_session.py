@@ -442,15 +442,6 @@ def test_the_error_has_the_given_reason_and_advice() -> None:
 # Requests that can be taken back, since no replica executed them.
 
 
-def test_a_request_that_is_submitted_again_may_have_run() -> None:
-    """Ray repeats a call whose answer was lost, perhaps when there is no leader."""
-    one = requests(0)
-    one.submit(request(1), 0.0)
-    one.disconnected(0, 0.0)
-    one.submit(request(1), 0.0)
-    assert one.may_have_run(5, 1)
-
-
 def test_only_requests_that_no_leader_took_can_be_taken_back() -> None:
     one = requests(leader=None)
     one.submit(request(1), 0.0)

@@ -130,6 +130,16 @@ def all_ways_to_call_work(_: Host) -> None:
 
 
 @STEPS.append
+def calls_keep_their_order(_: Host) -> None:
+    counter = concoord.Counter.remote()
+    for before in range(0, 30, 3):
+        counter.increment.remote(ray.put(1))
+        between = counter.getvalue.remote()
+        counter.increment.remote(2)
+        assert (counter.getvalue(), get(between)) == (before + 3, before + 1)
+
+
+@STEPS.append
 def programs_end_as_with_an_actor(_: Host) -> None:
     cases = [case for case in CASES if case.program.__name__ in LIKE_AN_ACTOR]
     assert len(cases) == len(LIKE_AN_ACTOR)

@@ -412,11 +412,11 @@ def the_calls_of_one_caller_run_in_order(kind: Kind) -> Any:
     return [fill(kind.plain.remote()), get(in_task(fill, kind.plain.remote()))]
 
 
-@differs(actor=["first", "second"], replicated=["second", "first"], documented_as="later calls overtake")
-def a_call_whose_argument_is_not_ready(kind: Kind) -> Any:
+@alike(["first", "second"])
+def a_call_whose_argument_is_not_ready_holds_back_later_ones(kind: Kind) -> Any:
     source, shelf = kind.shelf.remote(), kind.plain.remote()
     refs = [shelf.add.remote(source.take.remote()), shelf.add.remote("second")]
-    ray.wait(refs, timeout=NOTICED_S if kind is ACTORS else WAIT_S)
+    ray.wait(refs, timeout=NOTICED_S)
     get([source.put.remote("first"), *refs])
     return get(shelf.all.remote())
 

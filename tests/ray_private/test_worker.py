@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 import ray
 
+from concoord_ray.caller.gateway_refs import new_ref
 from concoord_ray.ray_private import worker
 
 
@@ -34,19 +35,6 @@ class Ref:
         return self.ready
 
 
-def test_on_end_reports_either_the_drop_or_the_end_of_a_ref(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[object] = []
-    early, late = Ref(monkeypatch), Ref(monkeypatch)
-    for ref in (early, late):
-        worker.on_end(cast("Any", ref), told.append, lambda: told.append("dropped"))
-    assert early.drop is not None
-    assert late.drop is not None
-    early.drop(b"")
-    late.complete(True)
-    late.drop(b"")
-    assert told == ["dropped", None]
-
-
 def test_a_task_without_a_python_frame_runs_while_the_process_has_its_title(monkeypatch: pytest.MonkeyPatch) -> None:
     title, tasks = "ray::compiled", worker.WorkerTasks()
     monkeypatch.setattr(worker, "find", lambda _, name: lambda: title if name == "getproctitle" else 0)
@@ -59,20 +47,22 @@ def test_a_task_without_a_python_frame_runs_while_the_process_has_its_title(monk
         assert not tasks.is_running(name), title
 
 
-def test_on_end_reports_the_error_that_ray_get_would_raise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_on_end_unheld_reports_the_error_that_ray_get_would_raise(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[BaseException | None] = []
     for result in (ray.exceptions.RayTaskError("call", "", KeyError("x")), ray.exceptions.ActorDiedError(), KeyError()):
         ref = Ref(monkeypatch)
-        worker.on_end(cast("Any", ref), told.append, lambda: None)
+        worker.on_end_unheld(cast("Any", ref), told.append)
         ref.complete(result)
     assert isinstance(told[0], KeyError)
     assert isinstance(told[1], ray.exceptions.ActorDiedError)
     assert told[2] is None  # A result like any other.
 
 
-def test_on_end_reports_the_end_if_ray_reports_no_drops(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_ref_reports_its_end_if_ray_reports_no_drops(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[object] = []
     ref = Ref(monkeypatch, tells_of_drops=False)
-    worker.on_end(cast("Any", ref), told.append, lambda: told.append("dropped"))
+    gateway = SimpleNamespace(collect=SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda: (ref, ref))))
+    _, on_end = new_ref(gateway, lambda: told.append("dropped"), has_receipts=True)
+    on_end(told.append)
     ref.ready.set_result(True)
     assert (told, ref.drop) == ([None], None)

@@ -212,6 +212,10 @@ class Session:
         self.kept_bytes -= dropped_bytes
         return dropped_bytes
 
+    def has_executed(self, seqs: Iterable[int]) -> bool:
+        """Return whether all these commands have had their turn: each is answered, parked or acknowledged."""
+        return all(seq in self.answers or seq in self.parked or seq in self.acknowledged for seq in seqs)
+
     def reply(self, seq: int) -> Reply | None:
         """Return the kept reply to ``seq``, None if there is none."""
         answer = self.answers.get(seq)

@@ -1,0 +1,190 @@
+"""Decide when each call of a process may be sent, so that the calls take effect in the order in which they were made.
+
+That is ZooKeeper's FIFO client order (Rule R8). It matters only after a *pipelined* call: one whose caller goes on
+without the reply, as after ``.remote()``. A call that is waited for is over before its caller makes the next, and runs
+side by side with the calls of other threads. A pipelined call comes before all later calls of the process, as with a
+Ray actor, since the thread that made it may start the thread that makes the next.
+
+A call *has had its turn* once it has been executed, even if it then waits in its object. Reads bypass the log, so each
+pair of calls is kept in order by another means:
+
+- **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``session``), and the
+  state machine executes it only after the first.
+- **Write, then read.** The read waits here until the write has had its turn.
+- **Read, then write.** The write waits here for the read's reply. If that read is still waiting itself, it goes through
+  the log instead, or a caller that alternates between the two would pay a round trip for each call.
+- **Read, then read.** Both are sent at once. If the second is answered first, it may have seen an older state, and is
+  made again through the log.
+
+This module does no I/O. It runs on the client's loop.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import OrderedDict
+
+from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
+
+#: A set of calls in order. Unlike a dict, it finds its first item quickly after many were removed from the front.
+_Calls = OrderedDict[PendingCall, None]
+
+
+class CallOrder:
+    """The calls that wait to be sent, and the pipelined calls that were sent and may not have had their turn."""
+
+    def __init__(self) -> None:
+        #: Whether there is no such call, so that a new call cannot overtake any. Any thread may read this.
+        self.is_clear = True
+        #: The ``place`` of the call that was made last, and of the write or pipelined read that was sent last.
+        self._last_made = 0
+        self._last_sent = 0
+        #: The calls that wait to be sent one after the other, by their places.
+        self._line: dict[int, PendingCall] = {}
+        #: Those places as a heap. It may still have the places of calls that have left.
+        self._places: list[int] = []
+        #: The pipelined reads that have joined the line since its last pipelined write.
+        self._last_reads: _Calls = OrderedDict()
+        #: The reads that are waited for. Nothing has to follow them, so they wait beside the line, and hold nobody up.
+        self._beside: _Calls = OrderedDict()
+        #: The pipelined calls that were sent.
+        self._reads: _Calls = OrderedDict()
+        self._writes: _Calls = OrderedDict()
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether any call waits to be sent."""
+        return bool(self._line or self._beside)
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether a pipelined write was sent that may not have had its turn."""
+        return bool(self._writes)
+
+    def unsent(self) -> list[PendingCall]:
+        """Return the calls that wait to be sent."""
+        return [*self._line.values(), *self._beside]
+
+    def admit(self, call: PendingCall) -> bool:
+        """Give a new call its place. Return True if it may be sent now; otherwise it waits for ``take_next``."""
+        self._last_made = call.place = self._last_made + 1
+        if self.is_clear:
+            return True
+        # The fast path has sent it already. The order was clear then, so it has overtaken nothing.
+        if call.may_be_sent:
+            return True
+        if call.readonly and not call.is_pipelined:
+            self._beside[call] = None
+            return False
+        if not self._line and self._may_send(call):
+            return True
+        self._join_line(call)
+        if call.readonly:
+            self._last_reads[call] = None
+        elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases come too seldom to be worth a log entry.
+            while self._last_reads:
+                self._last_reads.popitem()[0].send_through_log()
+        return False
+
+    def admit_ahead(self, call: PendingCall) -> None:
+        """Give a place to a command that is sent ahead of the line, such as ``Cancel``."""
+        call.place = self._last_sent
+
+    def put_back(self, call: PendingCall) -> None:
+        """Let a call wait at its old place, because it could not be sent, or has had no effect and is sent again."""
+        if call.readonly and not call.is_pipelined:
+            self._beside[call] = None
+            self._beside.move_to_end(call, last=False)
+        else:
+            self._join_line(call)
+        self.is_clear = False
+        self._reads.pop(call, None)
+        self._writes.pop(call, None)
+
+    def take_next(self) -> PendingCall | None:
+        """Return a waiting call that may be sent now, or None. Pass it to ``sent``, ``put_back`` or ``remove``."""
+        first = self._first_in_line()
+        if self._beside:
+            read = _first(self._beside)
+            ahead = (first, self._reads and _first(self._reads), self._writes and _first(self._writes))
+            if not any(call and call.place < read.place for call in ahead):
+                del self._beside[read]
+                return read
+        if first is None or not self._may_send(first):
+            return None
+        del self._line[first.place]
+        self._last_reads.pop(first, None)
+        return first
+
+    def sent(self, call: PendingCall) -> None:
+        """Note that a call was handed to the request sender."""
+        if call.is_pipelined:
+            self.is_clear = False
+            (self._reads if call.readonly else self._writes)[call] = None
+            self._last_sent = call.place
+        elif not self.is_clear:
+            if not call.readonly:
+                self._last_sent = call.place
+            self._note_if_clear()
+
+    def is_early(self, read: PendingCall) -> bool:
+        """Return whether a pipelined read has got its reply while an earlier call has not."""
+        if read not in self._reads:
+            return False
+        first = self._first_in_line()
+        return _first(self._reads) is not read or (first is not None and first.place < read.place)
+
+    def executed(self, write: PendingCall) -> None:
+        """Note that a write was executed behind all that were sent before it, so that those have had their turn too."""
+        writes = self._writes
+        if write in writes:
+            while writes.popitem(last=False)[0] is not write:
+                pass
+        else:
+            while writes and _first(writes).place < write.place:
+                writes.popitem(last=False)
+        if not writes:
+            self._note_if_clear()
+
+    def remove(self, call: PendingCall) -> None:
+        """Forget a call that has ended."""
+        if self._line.get(call.place) is call:
+            del self._line[call.place]
+        for calls in (self._last_reads, self._beside, self._reads, self._writes):
+            calls.pop(call, None)
+        self._note_if_clear()
+
+    def needs_barrier(self, *, is_late: bool) -> bool:
+        """Return whether a read waits for a write whose reply may be long in coming, since the write may be parked.
+
+        The reply to any later write then shows that it has had its turn. With ``is_late`` every method is suspected,
+        because a handle does not know of a method that an upgrade has made wait.
+        """
+        if not self._writes or not self.has_unsent:
+            return False
+        flags = next(reversed(self._writes)).flags
+        return bool(flags & PARKS) or (is_late and not flags & GIVES_BACK)
+
+    def _may_send(self, call: PendingCall) -> bool:
+        if call.readonly:
+            return not self._writes
+        if self._reads:
+            return False
+        # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.
+        return not self._writes or next(reversed(self._writes)).place <= call.place
+
+    def _join_line(self, call: PendingCall) -> None:
+        self._line[call.place] = call
+        heapq.heappush(self._places, call.place)
+
+    def _first_in_line(self) -> PendingCall | None:
+        while self._places and self._places[0] not in self._line:
+            heapq.heappop(self._places)
+        return self._line[self._places[0]] if self._places else None
+
+    def _note_if_clear(self) -> None:
+        self.is_clear = not (self._writes or self._reads or self._line or self._beside)
+
+
+def _first(calls: _Calls) -> PendingCall:
+    return next(iter(calls))

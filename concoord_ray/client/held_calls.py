@@ -1,0 +1,99 @@
+"""Hold back the calls whose ``ObjectRef`` arguments are not ready, and the calls that have to follow them.
+
+As with an actor, such a call holds back its caller's later calls to the same object. It holds back no others, since one
+of them may be what the ref waits for: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A call joins the order of the
+process (``call_order``) only when it leaves here.
+
+This module does no I/O. It runs on the client's loop, except for ``holds_back``.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator
+
+from concoord_ray.client.calls import GIVES_BACK, PendingCall
+from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.commands import MethodFlag, ObjectInfo, WatchLoop
+
+
+def allows_out_of_order(info: ObjectInfo) -> bool:
+    """Return whether an object's calls may pass one whose arguments are not ready.
+
+    The option ``allow_out_of_order_execution`` decides that. Without it they may if a method can wait, as with Ray's
+    async actors. The wait of ``watch()`` does not count: a ``Map`` is used like a plain actor, whoever watches it.
+    """
+    is_watched = any(type(declared) is WatchLoop for declared in info.about.in_caller.values())
+    flags = 0
+    for name, method_flags in info.methods.items():
+        if not (is_watched and name == "changes"):
+            flags |= method_flags
+    return not flags & MethodFlag.IN_ORDER and bool(flags & (MethodFlag.OUT_OF_ORDER | MethodFlag.PARKS))
+
+
+class HeldCalls:
+    """The held calls of one process, in one queue for each thread and object."""
+
+    def __init__(self) -> None:
+        #: Empty if no call is held. Any thread may test that.
+        self.queues: dict[Hashable, OrderedDict[PendingCall, None]] = {}
+        self._key_of: dict[PendingCall, Hashable] = {}
+        #: The keys of the queues whose first call may be free to go.
+        self.changed: list[Hashable] = []
+
+    def __iter__(self) -> Iterator[PendingCall]:
+        return iter(self._key_of)
+
+    def __contains__(self, call: PendingCall) -> bool:
+        return call in self._key_of
+
+    def holds_back(self, call: PendingCall) -> bool:
+        """Return whether a new call has to wait behind a held one. Any thread may ask."""
+        return _caller_and_object(call) in self.queues
+
+    def add(self, call: PendingCall) -> None:
+        """Hold a call that lacks arguments, or that another one ``holds_back``."""
+        key = _caller_and_object(call)
+        if key is None or (key not in self.queues and call.about is not None and allows_out_of_order(call.about)):
+            key = call  # A queue of its own, which no later call joins.
+        self._key_of[call] = key
+        self.queues.setdefault(key, OrderedDict())[call] = None
+
+    def completed(self, call: PendingCall) -> None:
+        """Note that a call has got its arguments."""
+        if call in self._key_of:
+            self.changed.append(self._key_of[call])
+
+    def remove(self, call: PendingCall) -> None:
+        """Stop holding a call, if it is held."""
+        key = self._key_of.pop(call, None)
+        if key is None:
+            return
+        del self.queues[key][call]
+        if self.queues[key]:
+            self.changed.append(key)
+        else:
+            del self.queues[key]
+
+    def free(self) -> Iterator[PendingCall]:
+        """Yield the calls that need not be held any longer, in order.
+
+        Each leaves its queue only after the loop's body has run. Otherwise its caller's thread could find it neither
+        here nor in the order of the process, and overtake it on the fast path.
+        """
+        while self.changed:
+            queue = self.queues.get(self.changed.pop())
+            if queue and not (call := next(iter(queue))).lacks_arguments:
+                yield call
+                self.remove(call)
+
+
+def _caller_and_object(call: PendingCall) -> Hashable:
+    """Return the key of a call's queue. Return None for a release, and for a command that is for no object."""
+    if call.about is None or call.flags & GIVES_BACK:
+        return None
+    # The asyncio tasks of a thread count as one caller, or a call in ``asyncio.run`` would pass those made before it.
+    caller, _, ray_task = call.caller.partition(IN_TASK)
+    thread = caller.partition("/")[0]
+    # The name tells the keys of a family apart, and is all that ``inspect`` knows.
+    return thread, ray_task, call.about.name or call.about.object_id
