@@ -34,6 +34,7 @@ class SimulatedCall(PendingCall):
         self.remote: asyncio.Task[None] | None = None
         #: Whether the thread has cancelled it and does not wait for the result.
         self.is_abandoned = False
+        self.is_in_burst = False
         self.wake = wake
         self.on_end = lambda _: wake()
 
@@ -93,11 +94,13 @@ class ClientProcess:
     def unanswered(self) -> int:
         """The number of calls that have not ended."""
         tracker = self.tracker
-        return 0 if tracker is None else len(tracker._sent) + len(tracker._queued) + len(tracker._refused)
+        return 0 if tracker is None else len(tracker._sent) + len(tracker._order.unsent()) + len(tracker._overloaded)
 
     def begin(self, call: SimulatedCall) -> None:
         """Make a call, with or without an ObjectRef."""
-        if self._remote is not None and isinstance(call.command, Call) and self._rng.random() < 0.5:
+        may_have_ref = isinstance(call.command, Call) and not call.is_in_burst  # Its task would start after the others.
+        if self._remote is not None and may_have_ref and self._rng.random() < 0.5:
+            call.is_pipelined = True
             call.remote = self.process.spawn(self._call_remote(call, self._remote))
         else:
             self._hand_over(lambda tracker: tracker.begin(call))

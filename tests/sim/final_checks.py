@@ -62,6 +62,30 @@ class Linearizable:
                     raise Broken(self, "\n\n".join(map(str, violations)))
 
 
+class CallersOrder:
+    """The calls of one thread take effect in the order in which it made them, reads included (Rule R8).
+
+    Linearizability does not say so, since the calls of a burst overlap in time.
+    """
+
+    def check(self, operations: list[Operation]) -> None:
+        earlier: dict[int | str, Operation] = {}
+        for operation in operations:
+            if operation.object != "turns" or operation.is_open:
+                continue
+            if operation.op == "overtaken":  # This also has the calls that were cancelled or given up.
+                if operation.result:
+                    raise Broken(self, f"these calls were executed after later ones: {operation.result}")
+                continue
+            count, last_taken = operation.result
+            if last_taken >= operation.args[1]:
+                raise Broken(self, f"{operation} has seen a later call of its thread")
+            before = earlier.get(operation.process)
+            if before is not None and count < before.result[0] + (before.op == "take"):
+                raise Broken(self, f"{operation} has taken effect before {before}")
+            earlier[operation.process] = operation
+
+
 class NoStaleTime:
     """A read of the clock never returns a time from before the read began, even if nothing is written."""
 

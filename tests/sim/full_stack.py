@@ -29,6 +29,7 @@ from tests.sim.keys_workload import KeyScripts
 from tests.sim.locks_workload import LockScripts
 from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, NodeDisk, ReplicaFiles
 from tests.sim.network import size_and_checksum
+from tests.sim.order_workload import OrderScripts
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
@@ -298,6 +299,7 @@ class FullStack(Cluster[Life]):
             Kind.STALLS: BugScripts,
             Kind.CLOCKS: ExpiryScripts,
             Kind.IDLE: IdleScripts,
+            Kind.ORDER: OrderScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

@@ -375,13 +375,16 @@ class WatchedMachine(StateMachine):
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> None:
         if self.is_watched:
-            self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
             if type(command) is CloseSession:
                 self._watch.once.closings.add((session.id, entry.seq))
             if type(command) is Call and self.objects.class_name(command.object_id) in _USERS_CLASSES:
                 self._watch.compared.called(command.object_id, self.next_slot, self._scheduler.now_s)
             self._watch.counts["commands"] += self._me.index == 0
         super()._execute(session, entry, command)
+        is_deferred = session.id in self.state.sessions and not session.has_executed((entry.seq,))
+        if self.is_watched and not is_deferred:
+            self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
+        self._watch.counts["deferred"] += is_deferred and self._me.index == 0
 
 
 class WatchedCalls(Calls):

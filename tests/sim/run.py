@@ -15,6 +15,7 @@ from tests.sim.faults import Nemesis, Plan, make_plan, shrink
 from tests.sim.final_checks import (
     AnswersStayTrue,
     BarrierRoundsAreComplete,
+    CallersOrder,
     EveryJobIsDoneOnce,
     EveryKeyCountsOnce,
     ItemsExpireOnTime,
@@ -168,6 +169,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     TimeFollowsTheClocks().check(record)
     ItemsExpireOnTime().check(operations)
     KeysEndOnlyWhenIdle().check(operations)
+    CallersOrder().check(operations)
     linearizable = Linearizable()
     linearizable.check(operations)
     outcome.counts["undecided"] = linearizable.undecided.total()

@@ -60,6 +60,8 @@ class Kind(Enum):
     CLOCKS = "clocks"
     #: FULL with keys that are called and read just when their ``idle_ttl`` ends.
     IDLE = "idle"
+    #: FULL with bursts of calls that are not waited for, and often with limits that they meet.
+    ORDER = "order"
 
     @property
     def has_clients(self) -> bool:
@@ -158,6 +160,8 @@ def draw(seed: int, kind: Kind) -> Scenario:
         return replace(scenario, config=msgspec.structs.replace(config, archive_takeover_s=0.9), faults=faults)
     if kind is Kind.IDLE:  # The check measures in true time.
         return replace(scenario, faults=replace(scenario.faults, clock_jump=0.0, clock_drift=0.0))
+    if kind is Kind.ORDER and seed % 2 and not scenario.is_calm:  # A few results are too many, so calls are deferred.
+        return replace(scenario, config=msgspec.structs.replace(scenario.config, max_unacknowledged_bytes=1500))
     if kind is Kind.FULL:
         scenario = _with_unsaved_state(scenario)
     return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL) else scenario

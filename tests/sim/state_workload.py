@@ -90,7 +90,8 @@ class StateScripts(BugScripts):
         yield from self._open(name, what := self._rng.choice(LOTTERIES))
         self._writes += 1
         entry, choice = f"{self._run_id}-{self._writes}", self._rng.random()
-        patience = {self._rng.choice(("timeout_s", "cancel_after_s")): self._rng.choice((0.005, 0.1, 0.4))}
+        limit = self._rng.choice(("timeout_s", "cancel_after_s"))
+        patience: dict[str, Any] = {limit: self._rng.choice((0.005, 0.1, 0.4))}
         if choice < 0.4:
             yield self._call(name, what, "draw", entry)
         elif choice < 0.55:  # Other sessions repeat this call.

@@ -80,6 +80,16 @@ class Ask:
     timeout_s: float | None = None
     #: Cancel it if it has not ended by then, and go on without waiting.
     cancel_after_s: float | None = None
+    #: Whether it is made as by ``.remote()``, so that later calls must be kept behind it.
+    is_pipelined: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Burst:
+    """Make calls at this interval, whether or not the earlier ones have ended, and then wait for all."""
+
+    asks: tuple[Ask, ...]
+    interval_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +97,7 @@ class EndSession:
     """End the session."""
 
 
-Step = Union[Sleep, Ask, EndSession]
+Step = Union[Sleep, Ask, Burst, EndSession]
 Script = Generator[Step, Any, None]
 
 
@@ -189,6 +199,8 @@ class Thread:
         self._script: Script | None = None
         #: The replicas' clocks at its last request.
         self._asked = Walls(0, 0, 0)
+        #: How many calls of a burst have to end before its last one does.
+        self._others_in_burst = 0
 
     def start(self, script: Script) -> None:
         self._script = script
@@ -196,6 +208,9 @@ class Thread:
 
     def _go_on(self, result: Any) -> None:
         assert self._script is not None
+        if self._others_in_burst:
+            self._others_in_burst -= 1
+            return
         try:
             step = self._script.send(result)
         except StopIteration:
@@ -206,8 +221,16 @@ class Thread:
             self._client.host.after(step.seconds, lambda: self._go_on(None))
         elif isinstance(step, EndSession):
             self._client.close(lambda: self._soon(None))
+        elif isinstance(step, Burst):
+            self._others_in_burst = len(step.asks) - 1
+            self._ask_in_turn(step.asks, step.interval_s)
         else:
             self._ask(step)
+
+    def _ask_in_turn(self, asks: tuple[Ask, ...], interval_s: float) -> None:
+        self._ask(asks[0])
+        if asks[1:]:
+            self._client.host.after(interval_s, lambda: self._ask_in_turn(asks[1:], interval_s))
 
     def _soon(self, result: Any) -> None:
         """Continue the script in another event, outside of production code."""
@@ -220,6 +243,8 @@ class Thread:
         self._asked = self._environment.walls()
         flags = record.flags_of(ask.command)
         call = SimulatedCall(ask.command, ask.readonly, flags, lambda: self._ended(ask, call, number))
+        call.is_in_burst = isinstance(self.waits_for, Burst)
+        call.is_pipelined |= ask.is_pipelined
         if ask.op == "acquire":
             record.acquisitions[ask.process] = Acquisition(ask.object, ask.process, call, now_ns, ask.args)
         elif ask.op == "release" and ask.process in record.acquisitions:

@@ -1,0 +1,34 @@
+"""Mistakes in keeping each caller's order (Rule R8). ``mutants`` says what a mutant is."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from concoord_ray.client.call_order import CallOrder
+from concoord_ray.state_machine.tables.sessions import Session
+from tests.sim.mutants import mutant
+from tests.sim.scenario import Kind
+
+
+@mutant(Session, "has_executed", Kind.ORDER, "CallersOrder", seeds=20, weekly=False)
+def _executes_at_once(session: Any, seqs: Any) -> bool:
+    """An entry is executed although the one before it was refused or lost."""
+    return True
+
+
+@mutant(CallOrder, "_may_send", Kind.ORDER, "CallersOrder", seeds=10)
+def _read_passes_write(original: Any, order: Any, call: Any) -> bool:
+    """A read is sent while an earlier write is unanswered."""
+    return bool(call.readonly or original(order, call))
+
+
+@mutant(CallOrder, "_may_send", Kind.ORDER, "CallersOrder", seeds=10)
+def _write_passes_read(original: Any, order: Any, call: Any) -> bool:
+    """A write is sent while an earlier read is unanswered."""
+    return bool(not call.readonly or original(order, call))
+
+
+@mutant(CallOrder, "is_early", Kind.ORDER, "CallersOrder", seeds=60)
+def _takes_early_reply(order: Any, read: Any) -> bool:
+    """The reply to a read counts although an earlier read is unanswered."""
+    return False
