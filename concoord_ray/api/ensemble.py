@@ -28,6 +28,7 @@ from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, find_closed_ports, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
+from concoord_ray.api.updating import UpdateFromDisks
 from concoord_ray.archive.ownership import DesiredState
 from concoord_ray.caller.ensemble_connection import (
     ask,
@@ -322,10 +323,14 @@ def _start(
     by_default = DesiredState.CALL if switch("takeover") is False else None
     while True:
         held = _await_end(name, until_s)
+        update = None
         if (run := held.run) is not None:
             check_agreement(run, given)
         elif (run := _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)) is None:
             continue
+        elif run.release != RELEASE:  # It was found on the disks.
+            update = UpdateFromDisks(run.plan, until_s)
+            run = update.run
         if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
             what = "take_over()" if desired is DesiredState.OWN else "takeover=False"
             raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
@@ -341,7 +346,10 @@ def _start(
         environment.reconciler_of(plan, until_s)
         return plan
     try:
-        build(plan, until_s)
+        if update is None:
+            build(plan, until_s)
+        else:
+            update.build(until_s)
     except BaseException:
         if is_ours and gcs.give_up(plan):  # False if another process has completed the start.
             destroy(plan)

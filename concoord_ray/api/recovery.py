@@ -41,6 +41,7 @@ from concoord_ray.cluster.gcs import Plan, Rescued, Run
 from concoord_ray.cluster.initial_snapshot import (
     OnProgress,
     Restored,
+    check_kept_calls,
     replayed,
     retry_missing_code,
     step,
@@ -176,7 +177,7 @@ def recover(
 
     Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` rolls back
     even a healthy ensemble; the warning then says how many slots it loses. Raises StorageError, before anything is
-    stopped, if the source is damaged or cannot be read.
+    stopped, if the source is damaged or cannot be read; and OtherVersion if it needs an earlier release.
 
     If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
     from a replica's memory is kept in a directory meanwhile. Error messages name that, and the next ``recover`` on the
@@ -209,6 +210,7 @@ def recover(
     on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if source is None and config.archive:
         last = _archive_if_further(name, config.archive, last, on_disks if old is None else old.generation, progress)
+    check_kept_calls(last.saved, last.origin)
     undone = "" if old is None or source is None else _describe_loss(old, last.saved)
 
     # Replace the old ensemble. Up to here nothing has changed.

@@ -39,7 +39,7 @@ from concoord_ray.caller.ensemble_connection import check_has_members, connectio
 from concoord_ray.client.client import Client
 from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run
-from concoord_ray.cluster.initial_snapshot import replayed, retry_missing_code, unloaded
+from concoord_ray.cluster.initial_snapshot import check_kept_calls, replayed, retry_missing_code, unloaded
 from concoord_ray.cluster.restart import delete_stored
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.disk.files import write_file
@@ -52,6 +52,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.releases import RELEASE, is_older
 from concoord_ray.protocol.saved_state import SavedState, value_with
+from concoord_ray.protocol.snapshots import format_of
 from concoord_ray.ray_private.cluster import session_directory
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import MemberReport
@@ -190,6 +191,7 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     index = max(replicas, key=lambda each: (not each.is_leader, each.applied_slot)).member.index
     slot = max(each.applied_slot for each in replicas)
     saved = SavedState.of(actors.snapshot_of(old, index, slot, _left_s(until_s)))
+    check_kept_calls(saved, f"the ensemble {old.name!r}")
     known = {each.object_id for each in unloaded(saved).quarantined}
     tried = SavedState.of(replayed(plan, 0, replace(saved, values=(value_with(()),)), until_s))  # A slot finds faults.
     if failed := [each for each in unloaded(tried).quarantined if each.object_id not in known]:
@@ -270,12 +272,12 @@ def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> R
 
 
 def _keep_way_back(plan: Plan, saved: SavedState) -> None:
-    """Write an earlier release's last snapshot to this node's disk, in a format that every release reads."""
+    """Write an earlier release's last snapshot to this node's disk, in that release's format."""
     folder = Path(plan.config.storage, plan.name)
     if not (plan.config.storage and folder.is_dir()):
         folder = session_directory(actors.alive_nodes()[ray.get_runtime_context().get_node_id()])
     path = folder / f"{plan.name}-{claiming.WAY_BACK}"
-    write_file(path, saved.snapshot, ensemble=saved.ensemble, slot=saved.next_slot, version=1)
+    write_file(path, saved.snapshot, ensemble=saved.ensemble, slot=saved.next_slot, version=format_of(saved.snapshot))
     claiming.record_way_back(plan, f"{path} on {socket.gethostname()}")
 
 

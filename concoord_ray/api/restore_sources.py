@@ -30,7 +30,7 @@ from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.snapshots import header
+from concoord_ray.protocol.snapshots import format_of, header
 
 #: ``at=`` is refused only if it is more than this far in the future, because the clocks of machines differ a little.
 _FUTURE_S = 5.0
@@ -80,8 +80,17 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
 
     ``name`` is the name of the ensemble to look for in an archive.
 
-    Raises ConfigurationError if there is no such state, and StorageError if it is damaged or cannot be read.
+    Raises ConfigurationError if there is no such state, StorageError if it is damaged or cannot be read, and
+    OtherVersion if it needs an earlier release.
     """
+    found = _read(source, name, wall_ns, progress)
+    origin = (
+        f"The state in {found.origin}" if wall_ns is None else f"The state at {time_text(wall_ns)} in {found.origin}"
+    )
+    return found._replace(saved=found.saved.without_older_log(origin))
+
+
+def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:
     source = checked_source(source)
     found = _find_at_url(source, name) if isinstance(source, str) else source
     if isinstance(found, tuple):
@@ -128,7 +137,10 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], b
 
 
 def backup_writer(target: str | Path) -> Callable[[bytes], None]:
-    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable."""
+    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable.
+
+    The file has the format of the snapshot, so that an ensemble of the last release can be recovered from its backup.
+    """
     if not is_url(target):
         return partial(_write_file, checked_target(target))
     parent, key = _split(checked_url(target, "path"))
@@ -144,12 +156,12 @@ def backup_writer(target: str | Path) -> Callable[[bytes], None]:
 
 def _write_file(path: Path, snapshot: bytes) -> None:
     head = header(snapshot)
-    write_file(path, snapshot, ensemble=head.ensemble, slot=head.next_slot)
+    write_file(path, snapshot, ensemble=head.ensemble, slot=head.next_slot, version=format_of(snapshot))
 
 
 def _upload(bucket: Bucket, key: str, snapshot: bytes) -> None:
     head = header(snapshot)
-    bucket.put(key, file_pieces(snapshot, ensemble=head.ensemble, slot=head.next_slot))
+    bucket.put(key, file_pieces(snapshot, ensemble=head.ensemble, slot=head.next_slot, version=format_of(snapshot)))
 
 
 def _split(url: str) -> tuple[str, str]:

@@ -210,7 +210,9 @@ class Chain:
         else:
             manifest = previous.following(ManifestKind.CLAIM, run, now_ns)
         if not is_restart:
-            if seed and (previous is None or previous.owner.ensemble != run.ensemble):
+            # A log is replayed on a snapshot of its own ensemble and release.
+            is_same = previous and (previous.owner.ensemble, previous.owner.release) == (run.ensemble, run.release)
+            if seed and not is_same:
                 slot, so_far = header(seed).next_slot, (manifest.effort_bytes, manifest.age_s)
                 first = SnapshotRef(manifest.number, slot, run.run_id, len(seed), now_ns, *so_far)
                 self.upload(first, seed, run.ensemble)

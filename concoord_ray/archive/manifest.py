@@ -19,7 +19,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
-from concoord_ray.protocol.releases import FIRST_PROTOCOL, UNNAMED
+from concoord_ray.protocol.releases import LAST_RELEASE, UNNAMED, is_older
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
@@ -53,7 +53,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     settings: dict[str, int | float] = {}
     #: A hash of its secret, by which another cluster knows whether its own clients can call this run.
     secret_id: str = ""
-    #: The URL at which it has the archive, by which a copy is recognized. Releases up to 0.2.0 wrote none.
+    #: The URL at which it has the archive, by which a copy is recognized.
     url: str = ""
     #: Its release of this package. An earlier release cannot read what it writes.
     release: str = UNNAMED
@@ -66,8 +66,8 @@ class RunInfo(msgspec.Struct, frozen=True):
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether the run reads requests for a hand-over. Release 0.1.0 does not."""
-        return self.protocol != FIRST_PROTOCOL
+        """Whether this release can go on from the state that the run would leave."""
+        return not is_older(self.release, LAST_RELEASE)
 
     @property
     def retention_s(self) -> float:
@@ -147,9 +147,9 @@ class Manifest(msgspec.Struct, frozen=True):
     follows_gap: bool = False
     #: An encoded segment, or nothing.
     log: bytes = b""
-    #: The total time that owners have spent on the chain, by their monotonic clocks. Release 0.1.0 did not count.
+    #: The total time that owners have spent on the chain, by their monotonic clocks.
     age_s: float = 0.0
-    #: The stretch in which the previous manifest has ended, and those that begin in this one. Release 0.1.0 wrote none.
+    #: The stretch in which the previous manifest has ended, and those that begin in this one.
     stretches: tuple[Stretch, ...] = ()
     #: The id of the run that has written manifest 1. It tells this chain from one that was begun after its deletion.
     founder: str = ""

@@ -6,14 +6,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from concoord_ray.archive.chain import AT_ONCE, Chain, time_text
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import NO_STATE, Manifest, ManifestKind
-from concoord_ray.archive.timeline import ClockReading, Stretch, Timeline, continued, readings_in
+from concoord_ray.archive.timeline import Stretch, Timeline, readings_in
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.clocks import jump_text
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.thread_pool import ThreadPool
 
 _OnProgress = Callable[[str, int, int], None]
 
@@ -32,18 +31,17 @@ def state_at(chain: Chain, wall_ns: int, progress: _OnProgress = lambda *_: None
     Raises ConfigurationError if the archive does not have that time, or a jump of the clock has made it ambiguous.
     Raises StorageCorrupt as ``Chain.state`` does.
     """
-    manifest, segments, next_slot = _Search(chain, wall_ns, progress).result()
+    manifest, segments, next_slot = _Search(chain, wall_ns).result()
     return chain.state(manifest, progress).extended(segments, str(chain)).below(next_slot)
 
 
 class _Search:
     """One search for a wall time."""
 
-    def __init__(self, chain: Chain, wall_ns: int, progress: _OnProgress) -> None:
-        self._chain, self._wall_ns, self._progress = chain, wall_ns, progress
+    def __init__(self, chain: Chain, wall_ns: int) -> None:
+        self._chain = chain
+        self._wall_ns = wall_ns
         self._first, self._last = chain.first_number(), chain.last_number()
-        #: For each manifest of release 0.1.0, the last wall time of the stretch in which the manifest ends.
-        self._old_ends_ns: dict[int, int] = {}
         self._timeline = Timeline(self._stretches())
 
     def result(self) -> _Cut:
@@ -66,37 +64,13 @@ class _Search:
             manifest = self._find(number)
             if manifest is None:  # A restore that needs this manifest will name it.
                 number -= 1
-            elif not manifest.stretches:
-                # ``as_of_ns`` was the highest wall time so far, so a later time is not in the old manifests.
-                is_later = bool(found) and self._wall_ns > max(manifest.as_of_ns, found[0].begin_ns)
-                return found if is_later else [*self._old_stretches(number), *found]
+            elif not manifest.stretches:  # The archive has no times up to here.
+                break
             else:
                 known = found[0] if found else None
                 found[:0] = [each for each in manifest.stretches if known is None or not each.is_same(known)]
                 number = min(number - 1, found[0].first_manifest)
         return found
-
-    def _old_stretches(self, last: int) -> list[Stretch]:
-        """Compute the stretches up to ``last``, which release 0.1.0 did not write. This reads all manifests."""
-        found: list[Stretch] = []
-        numbers = range(self._first, last + 1)
-        with ThreadPool(AT_ONCE, "concoord-archive") as pool:
-            for done in range(0, len(numbers), 4 * AT_ONCE):
-                self._progress("Looking for the time", done, len(numbers))
-                for manifest in filter(None, pool.map(self._find, numbers[done : done + 4 * AT_ONCE])):
-                    found[-1:] = continued(found, manifest.number, self._old_readings(manifest, is_first=not found))
-                    if found:
-                        self._old_ends_ns[manifest.number] = found[-1].end_ns
-        self._progress("Looking for the time", len(numbers), len(numbers))
-        return found
-
-    def _old_readings(self, manifest: Manifest, *, is_first: bool) -> list[ClockReading]:
-        readings = [each for segment in manifest.segments(str(self._chain)) for each in readings_in(segment)]
-        if manifest.follows_gap and manifest.snapshot is not None:
-            return [ClockReading(manifest.snapshot.slot, manifest.snapshot.wall_ns), *readings]
-        if not readings and manifest.next_slot != NO_STATE and (is_first or manifest.kind is ManifestKind.CLAIM):
-            return [ClockReading(manifest.next_slot, manifest.wall_ns)]
-        return readings
 
     def _cut(self, index: int) -> _Cut:
         """Return the state at the wall time, within the stretch that has this index."""
@@ -132,8 +106,7 @@ class _Search:
 
     def _is_early(self, manifest: Manifest) -> bool:
         """Return whether a manifest ends no later than the wall time, by the clock of the stretch in which it ends."""
-        end_ns = manifest.stretches[-1].end_ns if manifest.stretches else self._old_ends_ns.get(manifest.number, 0)
-        return end_ns <= self._wall_ns
+        return not manifest.stretches or manifest.stretches[-1].end_ns <= self._wall_ns
 
     def _find(self, number: int) -> Manifest | None:
         with suppress(StorageCorrupt):

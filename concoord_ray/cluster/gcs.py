@@ -46,7 +46,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Role, View, ordinal_of
-from concoord_ray.protocol.releases import FIRST_PROTOCOL, RELEASE, UNNAMED
+from concoord_ray.protocol.releases import LAST_RELEASE, RELEASE, UNNAMED, is_older
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport
@@ -291,9 +291,9 @@ class NameRecord(NamedTuple):
 
 
 class _AnyRun(msgspec.Struct):
-    """The part of a ``Run`` that every release can read. Release 0.1.0 did not record its protocol."""
+    """The part of a ``Run`` that every release can read."""
 
-    protocol: int = FIRST_PROTOCOL
+    protocol: int = 0
     writer: str = UNNAMED
 
 
@@ -310,22 +310,29 @@ _NO_RUN = msgspec.msgpack.encode(None)
 def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     """Read the record of an ensemble name.
 
-    Raises OtherVersion if a release with another protocol runs the ensemble. This one would misread its record, and
-    could stop it without saving its last calls.
+    Raises OtherVersion if a release before the last runs the ensemble, or one with another protocol. This one would
+    misread its record, and could stop it without saving its last calls.
     """
     number, value = _last_value(name, prefix)
     found = msgspec.msgpack.decode(value, type=_AnyRun | None)
-    if found is not None and found.protocol != PROTOCOL_VERSION:
-        release = "release 0.1.0" if found.protocol == FIRST_PROTOCOL else "another release"
-        raise OtherVersion(
-            f"The ensemble {name!r} was started by {release} of concoord_ray, so this release can neither call nor "
-            f"stop it. Nothing was changed. Use that release here too. To update, call concoord.shutdown({name!r}) "
-            f"with that release, and only then install this one on every node."
-        )
     if found is None:
         return NameRecord(name, number, None, prefix)
+    if found.protocol != PROTOCOL_VERSION:
+        raise _too_far_apart(name)
     run = msgspec.msgpack.decode(value, type=Run)
-    return NameRecord(name, number, run if found.writer == RELEASE else _with_origin(run), prefix)
+    if found.writer != RELEASE:
+        run = _with_origin(run)
+    if is_older(run.release, LAST_RELEASE):
+        raise _too_far_apart(name)
+    return NameRecord(name, number, run, prefix)
+
+
+def _too_far_apart(name: str) -> OtherVersion:
+    return OtherVersion(
+        f"The ensemble {name!r} has a release of concoord_ray that {RELEASE} can neither call, stop nor update. "
+        f"Nothing was changed. Use its release here too. If that is before {LAST_RELEASE}, first update the ensemble "
+        f"with {LAST_RELEASE}: updates go one release at a time."
+    )
 
 
 def _with_origin(run: Run) -> Run:
@@ -707,7 +714,7 @@ def plan_names() -> list[str]:
 
 
 def find_plans() -> list[Plan]:
-    """Return the plans of the cluster's ensembles, except those that a release with another protocol runs."""
+    """Return the plans of the cluster's ensembles, except those that this release cannot call."""
     found = []
     for name in plan_names():
         with contextlib.suppress(OtherVersion):

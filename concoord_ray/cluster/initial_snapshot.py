@@ -18,10 +18,12 @@ import ray
 from concoord_ray.archive.chain import time_text
 from concoord_ray.cluster import actors
 from concoord_ray.cluster.gcs import Plan
-from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, Quarantined
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListMissingCode, Resume
+from concoord_ray.protocol.releases import LAST_RELEASE
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
 
 if TYPE_CHECKING:
     from concoord_ray.client.client import Client
@@ -112,6 +114,19 @@ def unloaded(saved: SavedState) -> StateMachine:
     if saved.snapshot:
         machine.restore(saved.snapshot, load=False)
     return machine
+
+
+def check_kept_calls(saved: SavedState, origin: str) -> None:
+    """Raise OtherVersion if the last release's snapshot has a part of its log in it, for a quarantined object."""
+    if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
+        return
+    machine = unloaded(saved)
+    cases = machine.state.quarantines.cases
+    if waiting := [found for found in machine.quarantined if cases[found.object_id].incident]:
+        raise OtherVersion(
+            f"The state in {origin} has answered calls that only concoord_ray {LAST_RELEASE} can replay, since "
+            f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {LAST_RELEASE}."
+        )
 
 
 def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> bytes:

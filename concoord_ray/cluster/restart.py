@@ -39,7 +39,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import ray
@@ -61,6 +61,7 @@ from concoord_ray.disk.files import (
     is_seed,
     machine_faults,
     newest_first,
+    read_file,
     slot_of,
     verify_snapshot,
 )
@@ -70,7 +71,10 @@ from concoord_ray.disk.temp_storage import temp_dir_of
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, ordinal_of
+from concoord_ray.protocol.older_logs import needs_older_log, too_old
+from concoord_ray.protocol.releases import LAST_RELEASE, RELEASE, UNNAMED
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.snapshots import LAST_FORMAT, STATE_FORMAT
 from concoord_ray.ray_private.cluster import session_directory
 from concoord_ray.roles.member_directory import Boot, MemberReport
 
@@ -88,6 +92,7 @@ _REPAIR_TIMEOUT_S = 15.0
 _MEMBER = re.compile(rf"({Role.ACCEPTOR}|{Role.REPLICA})-(\d+)(?:\.\d+)?")
 #: Stands for the slot of the newest snapshot if a replica has no snapshot.
 NO_SNAPSHOT = -1
+_T = TypeVar("_T")
 
 
 class NodeData(msgspec.Struct, frozen=True):
@@ -149,6 +154,8 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
     Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
     last manifest of the ensemble's archive. If it is given, data count only if they are in the directories of that
     manifest's run, and reach at least the slot at which the archive ends.
+
+    The run has the ``release`` that has written the data. If that is an earlier one, the run must not be started.
 
     Raises ConfigurationError:
 
@@ -265,9 +272,17 @@ def judge(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     plan = Plan(name, metadata.ensemble, metadata.secret, config, metadata.generation, replaced=metadata.replaced)
     data_name = "" if ensemble == metadata.ensemble else ensemble
     plan = msgspec.structs.replace(plan, data_name=data_name, is_first=metadata.is_first)
-    has_ended = _views([metadata.view], [data for _, data in finds if data.ensemble == ensemble])[-1].is_last
+    own = [data for _, data in finds if data.ensemble == ensemble]
+    has_ended = _views([metadata.view], own)[-1].is_last
     run = Run(plan, layout=Layout(size, nodes).sized(size, config), view=metadata.view, has_ended=has_ended)
+    run = msgspec.structs.replace(run, release=_release_of(own))
     return run, lack or missing
+
+
+def _release_of(data: Iterable[NodeData]) -> str:
+    """Return the latest release that has opened an acceptor's data, or ``UNNAMED`` for any before the last."""
+    newest = max(votes.format for votes in _all_votes(data))
+    return {STATE_FORMAT: RELEASE, LAST_FORMAT: LAST_RELEASE}.get(newest, UNNAMED)
 
 
 class RestartPlan(NamedTuple):
@@ -519,16 +534,53 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
     if not reaches:
         return None
     _, directory, node = max(reaches)
-    try:
-        saved = ray.get(_on(node, read_saved).remote(directory))
-    except ray.exceptions.RayError as error:
-        raise ConfigurationError(f"Node {node} cannot read {directory}: {error}. Try again.") from error
+    origin = f"{directory} on node {node:.8}"
+    if (saved := _read_on(node, read_saved, directory)) is None:
+        return None
+    saved = saved.without_older_log(f"The state in {origin}")
     metadata = _latest_metadata(data for _, data in finds)
     config = current.config if current is not None and has_begun else None
     if config is None and metadata is not None:
         config = msgspec.msgpack.decode(metadata.config, type=Config)
     can_restart = metadata is not None and not put_together([metadata.view], finds).lack
-    return FoundState(msgspec.structs.replace(saved, config=config), f"{directory} on node {node:.8}", can_restart)
+    return FoundState(msgspec.structs.replace(saved, config=config), origin, can_restart)
+
+
+def find_last_snapshot(plan: Plan) -> FoundState:
+    """Return the newest snapshot of a stopped run of an earlier release. That release's log is never replayed.
+
+    Raises OtherVersion if an acceptor has a later call, as after a crash, or if the release is before the last.
+    """
+    storage = plan.config.storage
+    root = directory_of(storage, plan.name, plan.data_name or plan.ensemble)
+    scan = _ask_nodes(storage, plan.name, _READING_PATIENCE_S, data_name=root.name)
+    run, lack = judge(storage, plan.name, scan.finds)
+    if run is None or lack:  # Only a majority of the acceptors is sure to know of the last call.
+        raise ConfigurationError(_refusal(storage, plan.name, lack or "its data have just gone", scan))
+    votes = _all_votes(data for _, data in scan.finds)
+    if not all(acceptor.format for acceptor in votes):
+        raise ConfigurationError(
+            f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
+            f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
+            f"{LAST_RELEASE}, and then call concoord.restart({plan.name!r}) here."
+        )
+    if run.release != LAST_RELEASE:
+        raise too_old(f"The state in {root}")
+    snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
+    slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
+    if any(slot < acceptor.needed_below for acceptor in votes):
+        raise needs_older_log(f"The state in {root}")
+    path, snapshot = _read_on(node, _snapshot_at, root, slot)
+    origin = f"{path} on node {node:.8}"
+    return FoundState(SavedState.of(snapshot).without_older_log(origin), origin, can_restart=False)
+
+
+def _read_on(node: str, read: Callable[..., _T], directory: Path, *more: object) -> _T:
+    try:
+        found: _T = ray.get(_on(node, read).remote(directory, *more))
+    except ray.exceptions.RayError as error:
+        raise ConfigurationError(f"Node {node} cannot read {directory}: {error}. Try again.") from error
+    return found
 
 
 def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
@@ -739,6 +791,15 @@ def _reaches(root: Path) -> list[tuple[int, Path]]:
     """Return (slot at which the saved state ends, directory) for each replica under ``root`` that has saved state."""
     directories = (path for path in root.glob(f"{Role.REPLICA}-*") if _MEMBER.fullmatch(path.name) and path.is_dir())
     return [(saved.next_slot, path) for path in directories if (saved := read_saved(path)) is not None]
+
+
+def _snapshot_at(root: Path, slot: int) -> tuple[Path, bytes]:
+    """Return the path and the content of a sound snapshot of this slot, from any replica under ``root``."""
+    directories = (path for path in root.glob(f"{Role.REPLICA}-*") if _MEMBER.fullmatch(path.name) and path.is_dir())
+    for path in (path for directory in directories for path in newest_first(directory) if slot_of(path) == slot):
+        with contextlib.suppress(StorageCorrupt):
+            return path, read_file(path)[1]
+    raise StorageCorrupt(f"no replica has a sound snapshot of slot {slot}")
 
 
 def _in_temp_dirs(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Record]]]:

@@ -36,6 +36,7 @@ from concoord_ray.disk.files import (
     FILE_FORMAT,
     MAGIC,
     DirectoryLock,
+    OtherFormat,
     check_format,
     is_locked,
     machine_faults,
@@ -58,6 +59,7 @@ from concoord_ray.paxos.messages import (
     View,
     following_view,
 )
+from concoord_ray.protocol.older_logs import OlderLog
 
 _NEVER_TRUNCATED = Truncated(0, 0)
 _PURGED_ROWS = 256
@@ -152,6 +154,8 @@ class DurableStorage:
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
             mark = _served_mark(path) or _create(path, asked)
+            if mark.format != FILE_FORMAT:
+                raise OtherFormat(f"{directory} has the votes of an earlier release, which only that one may open.")
             self._account = account = _verified(path)
             _refuse_strangers(directory, asked, account.identity, mark.identity)
             _check_mark(path, account.identity, account.commit, mark)
@@ -350,6 +354,10 @@ class Votes(msgspec.Struct, frozen=True):
     dropped_below: int
     #: The acceptor has never accepted a value for this slot, or for a later one.
     next_slot: int = 0
+    #: The format of the data, which says which release has last opened them. 0 if a node with 0.4.0 has read them.
+    format: int = 0
+    #: If that was an earlier release: ``OlderLog.needed_below`` of its votes.
+    needed_below: int = 0
 
     @property
     def epoch(self) -> int:
@@ -366,17 +374,22 @@ def read_votes(directory: Path) -> Votes | None:
     path = directory / FILE_NAME
     joined: list[View] = []
     proposed: list[tuple[Accepted, View]] = []
+    older_log = OlderLog()
+    with machine_faults(directory):
+        mark = _served_mark(path)
+    if mark is None:
+        return None
+    is_older = mark.format != FILE_FORMAT
 
     def see(content: Content) -> None:
         if isinstance(content, Joined):
             joined.append(content.view)
         elif isinstance(content, Accepted) and (view := following_view(content.pvalue.value)) is not None:
             proposed.append((content, view))
+        elif isinstance(content, Accepted) and is_older:
+            older_log.add(content.pvalue.slot, content.pvalue.value)
 
     with machine_faults(directory):
-        mark = _served_mark(path)
-        if mark is None:
-            return None
         account = _verified(path, see)
     _check_mark(path, account.identity, account.commit, mark)
     return Votes(
@@ -391,6 +404,8 @@ def read_votes(directory: Path) -> Votes | None:
         ),
         account.truncated.below,
         max(account.highest_slot + 1, account.truncated.below),
+        format=mark.format,
+        needed_below=older_log.needed_below,
     )
 
 
@@ -456,7 +471,7 @@ def _create(path: Path, identity: DataIdentity) -> WatermarkRecord:
     with closing(Watermark(path.parent, identity)) as mark:
         mark.raise_to(account.commit)
         mark.sync()
-    return WatermarkRecord(account.commit, identity)
+    return WatermarkRecord(account.commit, identity, FILE_FORMAT)
 
 
 def _refuse_other_data(path: Path) -> None:
@@ -665,6 +680,7 @@ class WatermarkRecord(NamedTuple):
 
     commit: int
     identity: DataIdentity
+    format: int
 
 
 def read_watermark(directory: Path) -> WatermarkRecord | None:
@@ -682,7 +698,7 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
     magic, version, commit = _MARK.unpack_from(content)
     check_format(path, magic, version)
     try:
-        return WatermarkRecord(commit, _decode_identity(content[_MARK.size :]))
+        return WatermarkRecord(commit, _decode_identity(content[_MARK.size :]), version)
     except msgspec.MsgspecError as error:
         raise StorageCorrupt(f"{path}: its member record cannot be decoded: {error}") from error
 

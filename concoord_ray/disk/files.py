@@ -37,6 +37,7 @@ import msgspec
 
 from concoord_ray.errors import ConfigurationError, StorageBusy, StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import RULES_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ _LOOK_AGAIN_S = 0.1
 MAGIC = b"CONCOORD"
 #: The layout is that of format 1. Earlier releases must refuse these files: they would execute an acceptor's log
 #: by their own rules.
-FILE_FORMAT = 4
+FILE_FORMAT = RULES_VERSION
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
 #: this preamble and the header, and then the header.
 _PREAMBLE = struct.Struct(">8sHH")

@@ -46,7 +46,14 @@ from concoord_ray.archive.ownership import (
 from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run
-from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, retry_missing_code, unloaded, unobserved
+from concoord_ray.cluster.initial_snapshot import (
+    OnProgress,
+    Restored,
+    check_kept_calls,
+    retry_missing_code,
+    unloaded,
+    unobserved,
+)
 from concoord_ray.cluster.monitoring import EventRecorder
 from concoord_ray.cluster.reconciler import create_on_head
 from concoord_ray.cluster.restart import find_replaced
@@ -60,7 +67,8 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.releases import RELEASE, is_older
+from concoord_ray.protocol.older_logs import needs_older_log
+from concoord_ray.protocol.releases import LAST_RELEASE, RELEASE, is_older
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import Boot
@@ -98,6 +106,8 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
         step, seen = found
         if step.source is Source.DISKS:
             assert seen.on_disks is not None
+            if seen.on_disks.release != RELEASE:  # Its orderly stop would have released the archive.
+                raise needs_older_log(f"The state of {name!r} in {config.storage}")
             run = for_restart(seen.on_disks, given)
             generation = _generation(step, run.plan.generation)
             plan = replace(run.plan, generation=generation, first_run_id=record.cluster, is_first=False)
@@ -174,8 +184,8 @@ def _refusal(observer: Observer, seen: Observation) -> str:
         return f"{text}. Call concoord.shutdown({observer.name!r}) there first, or give another archive=."
     if not seen.last.owner.can_hand_over:
         return (
-            f"{text}, with release 0.1.0 of concoord_ray, which this cluster can neither call nor ask to hand over. "
-            f"Run 'concoord drain' for each of those nodes, and then call concoord.init({observer.name!r}) here again."
+            f"{text}, with a release of concoord_ray before {LAST_RELEASE}, which this cluster can neither call nor "
+            f"follow. Nothing was changed. First update that ensemble to {LAST_RELEASE}."
         )
     return (
         f"{text}, with {seen.other_version}. So this cluster cannot call it. To take over now, call "
@@ -472,7 +482,9 @@ class Controller:
         previous = chain.read(step.after_manifest) if step.is_written and step.after_manifest else last
         is_restored = previous is not None and run.ownership.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:
-            saved = chain.state(previous)
+            saved = chain.state(previous).without_older_log(f"The state in the archive {chain}")
+            if previous.successor is None:  # A hand-over cannot be taken back, and ``resume`` refuses such calls.
+                check_kept_calls(saved, f"the archive {chain}")
             if previous.snapshot is not None and is_older(previous.owner.release, RELEASE):
                 claiming.record_way_back(plan, chain.keep(previous.snapshot, claiming.WAY_BACK))
         claim = (lambda *_: None) if step.is_written else functools.partial(claiming.claim, plan, previous)

@@ -159,7 +159,7 @@ class Observation(Facts):
     @property
     @override
     def can_call_owner(self) -> bool:
-        return not self.other_version
+        return self.last is not None and self.last.owner.can_hand_over and not self.other_version
 
     @cached_property
     def on_disks(self) -> Run | None:

@@ -29,7 +29,8 @@ BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
 #: record.
 OUTSIDE_LOG = -1
-#: The version of the rules by which commands are executed. Each release has a new one, and executes no slot of another.
+#: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
+#: another (``protocol.older_logs``). It is also the number of the format of all that a release stores.
 RULES_VERSION = 5
 ENTROPY_BYTES = 32
 

@@ -14,9 +14,10 @@ from hashlib import blake2b
 import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError
+from concoord_ray.protocol.commands import RULES_VERSION
 
 #: The layout is that of format 1. Earlier releases must refuse these segments, since they know only earlier rules.
-SEGMENT_FORMAT = 4
+SEGMENT_FORMAT = RULES_VERSION
 _MAGIC = b"CCLG"
 #: Magic, format, and length of the body in bytes.
 _PREFIX = struct.Struct(">4sHQ")

@@ -24,12 +24,11 @@ from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
 RELEASE = "0.5.0"
-#: The oldest release whose callers this one's ensembles serve.
-OLDEST_CALLER = "0.4.0"
+#: The release before it. This one reads its snapshots, and serves its callers, but none of any earlier release.
+LAST_RELEASE = "0.4.0"
+OLDEST_CALLER = LAST_RELEASE
 #: The release of a peer or a record that names none. All later ones name theirs.
 UNNAMED = "0.3.0"
-#: The version of the protocol that release 0.1.0 speaks.
-FIRST_PROTOCOL = 1
 
 
 class Addition(NamedTuple):

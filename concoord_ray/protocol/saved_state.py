@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.commands import Batch, FaultRecord, SlotDigests, StateCopy, encode_message
+from concoord_ray.protocol.commands import RULES_VERSION, Batch, FaultRecord, SlotDigests, StateCopy, encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.snapshots import header
+from concoord_ray.protocol.older_logs import OlderLog, needs_older_log, too_old
+from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of, header
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
 _COMPILED_CODE = b"CodeType"
@@ -68,6 +69,22 @@ class SavedState(msgspec.Struct, frozen=True):
                 values += segment.values[next_slot - segment.first_slot :]
                 python = segment.python
         return replace(self, values=tuple(values), python=python)
+
+    def without_older_log(self, origin: str) -> SavedState:
+        """Return this state as this release can start from it. ``origin`` names it in errors.
+
+        Raises OtherVersion if it is older than the last release, or needs the log of an earlier release.
+        """
+        if self.snapshot and format_of(self.snapshot) < LAST_FORMAT:
+            raise too_old(origin)
+        if all(decode_outline(value).rules_version == RULES_VERSION for value in self.values):
+            return self
+        log = OlderLog()
+        for slot, value in enumerate(self.values, self.first_slot):
+            log.add(slot, value)
+        if not self.snapshot or log.needed_below > self.first_slot:
+            raise needs_older_log(origin)
+        return replace(self, values=())
 
     def check_python(self) -> None:
         """Raise ConfigurationError if a replay would run the compiled code of another version of Python."""

@@ -12,7 +12,7 @@ import msgspec
 
 from concoord_ray.errors import ConcoordError, StorageError
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.commands import RULES_VERSION, encode_message
 from concoord_ray.protocol.executor_results import Sizes
 
 
@@ -31,7 +31,9 @@ class SnapshotFailed(ConcoordError):
 
 
 #: Each release has a new format, since an earlier one would silently drop the fields that it does not know.
-STATE_FORMAT = 5
+STATE_FORMAT = RULES_VERSION
+#: The format of the last release.
+LAST_FORMAT = STATE_FORMAT - 1
 _MAGIC = b"CCST"
 #: Versions before the first release wrote this magic, and numbered their formats separately.
 _DEVELOPMENT_MAGIC = b"CCRS"
@@ -75,6 +77,11 @@ def header(data: bytes | ChunkedBytes) -> SnapshotHeader:
     return split_header(ChunkedBytes.of(data))[0]
 
 
+def format_of(snapshot: bytes) -> int:
+    """Return the format of a snapshot whose header is sound."""
+    return int(_PREFIX.unpack_from(snapshot)[1])
+
+
 def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
     """Return the header, and where the rest begins."""
     prefix = chunks.cut(0, _PREFIX.size)
@@ -89,8 +96,8 @@ def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
     _, version, size = _PREFIX.unpack(prefix)
     if not 1 <= version <= STATE_FORMAT:
         raise SnapshotUnusable(
-            f"The snapshot has format {version}, and this release reads formats 1 to {STATE_FORMAT}. Nothing was "
-            f"changed. Use the release of concoord_ray that wrote it, or a later one."
+            f"The snapshot has format {version}, and this release has format {STATE_FORMAT}. Nothing was changed. "
+            f"Use the release of concoord_ray that wrote it."
         )
     body = _PREFIX.size + size
     try:

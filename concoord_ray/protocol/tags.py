@@ -1,13 +1,14 @@
 """Tags: the names under which this package's own classes and functions appear in pickles.
 
-Pickle normally refers to a class by its module and name. Logs and snapshots outlive releases, so our classes declare a
+Pickle normally refers to a class by its module and name. Snapshots outlive releases, so our classes declare a
 tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freely. After a release these rules hold:
 
 - A tag is never changed, removed, or given to something else.
 - If a class gets other attributes, raise its ``version``. The class must still accept the older attributes, through
-  defaults on the class or through ``__setstate__``. A release refuses versions that it does not know.
-- So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. New
-  attributes of such a class need a new ``STATE_FORMAT`` instead.
+  defaults on the class or through ``__setstate__``. A release refuses versions that it does not know. Keep that even
+  for releases whose snapshots are no longer read: a quarantined object or an item passes through later ones as it is.
+- So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. The
+  ``STATE_FORMAT`` keeps new attributes of such a class from that release.
 
 ``tests/formats`` records the attributes of each tag and version with each format, and fails if they change.
 """

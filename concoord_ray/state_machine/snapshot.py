@@ -9,9 +9,8 @@ checks that its bytes are intact.
 A group that cannot be pickled does not fail the snapshot. It is stored with a **gap**: with None in place of values
 such as generators, or else without data. A group with a gap is never loaded as it is, but an upgrade can start from it.
 
-From the first release on, every release reads the formats of all earlier ones. Fields with defaults may be added to the
-end of a schema. For any other change raise ``STATE_FORMAT``, keep a reader of the last format, and add files to
-``tests/formats``.
+A release reads its own format and that of the last release, of which ``tests/formats`` has files. Fields with defaults
+may be added to the end of a schema. Any other change needs a reader of the last format.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ RESERVED = replace(RELEASED, successor=GREEN)
 LEVEL = replace(LOG, owner=replace(THEIRS, generation=6))
 USUAL = dict.fromkeys(("is_silent", "owner_answers", "is_drained", "has_asked", "has_disks", "holds_here"), False)
 DRAINED = {"is_drained": True, "delays_drain": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
-OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs"))
+OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs", release="0.4.0"))
 INCOMPATIBLE = {"last": OTHER_PROTOCOL, "owner_answers": True, "can_call_owner": False}
 LATER, CALLING = replace(LOG, owner=replace(THEIRS, release="99.0.0")), Begin(CLIENT, "id", Secret.ASKED, 5, DAY_S)
 RECOVERY = Begin(CLAIMING, "", Secret.NEW, 5, source=Source.RECOVERY)
@@ -130,7 +130,7 @@ def blue(desired: DesiredState, state: OwnershipState | None = None, **fields: A
         (blue(OWN), {"last": LOG, "is_silent": True}, Begin(CLAIMING, "", Secret.NEW, 5)),
         (blue(OWN), {"last": RELEASED, "has_disks": True}, Begin(CLAIMING, "id", Secret.NEW, 5)),
         (blue(OWN), {"last": RESERVED, "is_silent": True, "successor_is_busy": True}, Wait(Reason.SUCCESSOR)),
-        # A cluster that cannot call the owner starts its members before it asks. Release 0.1.0 cannot be asked.
+        # A cluster that cannot call the owner starts its members before it asks. One before the last release is not.
         (blue(OWN), INCOMPATIBLE, Begin(GUEST, "id", Secret.NEW, 5, DAY_S)),
         (blue(OWN, GUEST), INCOMPATIBLE, AskForHandOver()),
         (blue(OWN), INCOMPATIBLE | {"last": LOG}, End(EndReason.OTHER_OWNER)),

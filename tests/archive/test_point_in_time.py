@@ -1,4 +1,4 @@
-"""Restores to a moment after the leader's clock has jumped, from this release's archives and from those of 0.1.0."""
+"""Restores to a moment after the leader's clock has jumped."""
 
 from __future__ import annotations
 
@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.archive import point_in_time
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.manifest import ManifestKind, RunInfo, encode_manifest
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.manifest import ManifestKind, RunInfo
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
@@ -32,8 +31,8 @@ def wall_ns(second: float) -> int:
 class Story:
     """Writes an archive. A slot is stamped in the middle of each busy second, and a manifest follows every three."""
 
-    def __init__(self, chain: Chain, monkeypatch: pytest.MonkeyPatch, *, is_old: bool) -> None:
-        self._chain, self._monkeypatch, self._is_old = chain, monkeypatch, is_old
+    def __init__(self, chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._chain, self._monkeypatch = chain, monkeypatch
         #: The right time, and ensemble time.
         self._right_s = self._time_s = 0
         self._values: list[bytes] = []
@@ -61,10 +60,6 @@ class Story:
         self._values.append(encode_message(Batch(0, wall_ns(self._right_s), ())))
         return self
 
-    def upgrade(self) -> Story:
-        self._is_old = False
-        return self.stop(10)
-
     def slots_at(self, second: float) -> int:
         return state_at(self._chain, wall_ns(second)).next_slot
 
@@ -77,25 +72,20 @@ class Story:
         with self._monkeypatch.context() as patch:
             patch.setattr(time, "time_ns", lambda: wall_ns(second))
             assert self._chain.claim(RUN, self._chain.last())
-        if self._is_old:
-            claim = self._chain.end().manifest
-            self._chain.bucket.put(key_of(claim.number), [encode_manifest(replace(claim, stretches=()))])
 
     def _write(self, now_ns: int) -> None:
         last = self._chain.end().manifest
         segment, self._values = Segment("e", last.next_slot, tuple(self._values)), []
         manifest = replace(last.following(ManifestKind.LOG, RUN, now_ns), next_slot=segment.next_slot)
         readings = [*readings_in(segment), ClockReading(segment.next_slot, now_ns, self._time_s * 10**9)]
-        highest_ns = max(last.as_of_ns, *(each.wall_ns for each in readings))
-        manifest = replace(manifest, as_of_ns=highest_ns) if self._is_old else manifest.with_readings(readings)
+        manifest = manifest.with_readings(readings)
         self._chain.append(manifest, last, segment if segment.values else None)
 
 
-@pytest.fixture(params=["this release", "0.1.0"])
-def story(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
+@pytest.fixture
+def story(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
     monkeypatch.setattr(Bucket, "_sync", lambda *_: None)
-    monkeypatch.setattr(point_in_time, "AT_ONCE", 1)  # So that a few manifests of 0.1.0 are read in several parts.
-    return Story(Chain(f"file://{tmp_path}", "default"), monkeypatch, is_old=request.param == "0.1.0")
+    return Story(Chain(f"file://{tmp_path}", "default"), monkeypatch)
 
 
 @pytest.mark.parametrize("ahead_s", [DAY_S, 4, -4, -DAY_S])
@@ -148,7 +138,7 @@ def test_a_stamp_with_an_old_ensemble_time_makes_no_other_time_ambiguous(story: 
 
 
 def test_the_time_of_a_stop_has_the_state_before_it(story: Story) -> None:
-    story.run(6).stop(100).run(3).run(3, DAY_S).run(3).stop(100).upgrade().run(3)
+    story.run(6).stop(100).run(3).run(3, DAY_S).run(3).stop(100).stop(10).run(3)
     assert [story.slots_at(second) for second in (3, 50, 108, 114, 160, 220, 227)] == [3, 6, 8, 14, 15, 15, 17]
 
 

@@ -168,6 +168,54 @@ def go_back(source: str) -> None:
         count()
 
 
+class Ticker:
+    """Its timer puts slots into the log up to the last moment."""
+
+    def __init__(self) -> None:
+        self.ticks = 0
+        self.tick()
+
+    def tick(self) -> int:
+        self.ticks += 1
+        concoord.call_later(0.01, self.tick)
+        return self.ticks
+
+    def count(self) -> int:
+        return self.ticks
+
+
+def _count_and_token(name: str) -> tuple[int, int]:
+    with concoord.Lock.options(name="lock", ensemble=name, get_if_exists=True).remote() as token:
+        return concoord.Counter.options(name="count", ensemble=name, get_if_exists=True).remote().increment(), token
+
+
+def work_and_end(name: str, settings: dict[str, Any]) -> tuple[int, int]:
+    """Start an ensemble, and stop it; or kill it, if its name says so. Return its last count and fencing token."""
+    concoord.init(name, archive_takeover_s=3.0, **settings)
+    concoord.replicated(Ticker, name="ticker", ensemble=name).remote()
+    answered = _count_and_token(name)
+    if not name.startswith("crashed"):
+        concoord.shutdown(name)
+        return answered
+    if settings["archive"]:
+        concoord.flush(name)
+    for actor_name in sorted(actors.all_names(name), key=lambda found: "acceptor" in found or "replica" in found):
+        actors.kill(actor_name)
+    until(lambda: not actors.all_names(name))
+    return answered
+
+
+def go_on_and_stop(name: str, settings: dict[str, Any]) -> tuple[int, int]:
+    """Start what ``work_and_end`` has left, and return the next count and fencing token."""
+    concoord.init(name, **settings)
+    ticker = concoord.get("ticker", ensemble=name)
+    ticks = ticker.count()
+    until(lambda: ticker.count() > ticks)
+    answered = _count_and_token(name)
+    concoord.shutdown(name)
+    return answered
+
+
 def is_owner() -> bool:
     """Return whether this cluster's own members serve the ensemble."""
     try:

@@ -1,10 +1,11 @@
-"""The real last release is updated to this one while its callers go on: in its own cluster, and by a second cluster."""
+"""The real last release is updated to this one: while its callers go on, and from what it has left when it stopped."""
 
 from __future__ import annotations
 
 import contextlib
 import re
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from concoord_ray.archive.join_requests import find_offers
 from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.protocol.releases import RELEASE
+from tests.formats.test_older_logs import NEEDS_LOG, contents
 from tests.integration import sides
 from tests.integration.drivers import Driver
 from tests.integration.sides import Side
@@ -107,3 +109,25 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
         new(concoord.shutdown)
         last = chain.end().manifest
         assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
+
+
+def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(tmp_path: Path) -> None:
+    saved = {
+        name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}
+        for name in ("disks", "both", "crashed-disks", "crashed-both")
+    }
+    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **SIZE)) as old:
+        answered = {name: old(sides.work_and_end, name, settings) for name, settings in saved.items()}
+        old.process.kill()  # At its exit it would try to release the archive.
+    with contextlib.closing(Side(**SIZE)) as new:
+        for name in ("crashed-disks", "crashed-both"):
+            before = contents(tmp_path)
+            for start in (concoord.init, partial(concoord.recover, force=True)):
+                with pytest.raises(AssertionError, match=NEEDS_LOG):
+                    new(partial(start, name, **saved[name]))
+            assert contents(tmp_path) == before
+        for name in ("disks", "both", "disks"):  # The second time, the old directories lie beside the new ones.
+            count, token = new(sides.go_on_and_stop, name, saved[name])
+            assert count > answered[name][0]
+            assert token > answered[name][1]
+            answered[name] = count, token

@@ -22,12 +22,15 @@ from concoord_ray.handover import claiming, controller, observer
 from concoord_ray.handover.controller import Controller
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.roles.archiver import run_info
 from tests.api.lifecycle.conftest import Cluster, Died, die
 
 #: An owner that counts as silent at once, and whose clock was far ahead.
 GENERATION = 4 * 10**15
-OTHER_OWNER = RunInfo("other", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9})
+OTHER_OWNER = RunInfo(
+    "other", "id", GENERATION, "id", PROTOCOL_VERSION, PYTHON_MINOR, {"archive_takeover_s": 1e-9}, release=RELEASE
+)
 
 
 @pytest.fixture
@@ -101,7 +104,7 @@ def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.
     [
         ({"protocol": PROTOCOL_VERSION + 1}, "with protocol version.*concoord.take_over"),
         ({"python": "2.7"}, "with Python 2.7.*concoord.take_over"),
-        ({"protocol": 1}, "with release 0.1.0.*'concoord drain'"),
+        ({"release": "0.3.0"}, "with a release of concoord_ray before 0.4.0.*First update"),
     ],
 )
 def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(

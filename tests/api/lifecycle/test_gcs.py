@@ -13,6 +13,7 @@ import pytest
 from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
+from concoord_ray.api.restarting import restart
 from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Run
@@ -20,6 +21,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
+from concoord_ray.protocol.releases import LAST_RELEASE
 from tests.api.lifecycle.conftest import Cluster
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -69,9 +71,7 @@ def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster,
     cluster.store.records["plan:old:3"] = msgspec.msgpack.encode({"plan": plan, "phase": "running"})
     ours = begun(plan_of())
     before = dict(cluster.store.records)
-    with pytest.raises(
-        ConfigurationError, match=r"started by release 0\.1\.0 .* call concoord\.shutdown\('old'\) with"
-    ):
+    with pytest.raises(ConfigurationError, match=f"first update the ensemble with {LAST_RELEASE}"):
         use("old")
     assert (gcs.plan_names(), gcs.find_plans()) == (["here", "old"], [ours])
     assert cluster.store.records == before
@@ -179,10 +179,11 @@ def test_one_of_several_concurrent_proposals_succeeds() -> None:
 
 
 def stored_by_the_last_release(cluster: Cluster) -> None:
-    """Drop what release 0.3.0 does not know from the record, and a setting as if that were new too."""
+    """Store the record as a caller of the last release would, if a setting were new."""
     (key,) = cluster.store.keys("plan:")
     value = msgspec.msgpack.decode(cluster.store.records[key])
-    del value["release"], value["writer"], value["plan"]["config"]["max_objects"]
+    value["writer"] = LAST_RELEASE
+    del value["plan"]["config"]["max_objects"]
     cluster.store.records[key] = msgspec.msgpack.encode(value)
 
 
@@ -197,10 +198,25 @@ def test_a_caller_of_the_last_release_cannot_drop_the_release_or_a_setting(clust
 @pytest.mark.parametrize("refused", [shutdown, recover, partial(init, timeout_s=0)])
 def test_a_run_of_the_last_release_is_not_stopped_or_started(cluster: Cluster, refused: Callable[[str], Any]) -> None:
     plan = plan_of()
-    assert gcs.propose(Run(plan, release="0.3.0"), gcs.find_record("here"))
+    assert gcs.propose(Run(plan, release=LAST_RELEASE), gcs.find_record("here"))
+    cluster.store.records[gcs._origin_key(plan)] = msgspec.msgpack.encode(gcs._Origin(LAST_RELEASE, plan.config))
     stored_by_the_last_release(cluster)
     gcs.add_events(plan, [gcs.LoggedEvent(0, "kind", "text")])
     before = dict(cluster.store.records)
-    with pytest.raises(OtherVersion, match=r"'here' has 0\.3\.0.*concoord.restart"):
+    with pytest.raises(OtherVersion, match=f"'here' has {LAST_RELEASE}.*concoord.restart"):
+        refused("here")
+    assert (cluster.store.records, cluster.running) == (before, set())
+
+
+@pytest.mark.parametrize("refused", [shutdown, recover, init, restart])
+def test_a_run_of_a_release_before_the_last_is_left_alone(cluster: Cluster, refused: Callable[[str], Any]) -> None:
+    plan = plan_of()
+    assert gcs.propose(Run(plan), gcs.find_record("here"))
+    (key,) = cluster.store.keys("plan:")
+    value = msgspec.msgpack.decode(cluster.store.records[key])
+    del value["release"], value["writer"], cluster.store.records[gcs._origin_key(plan)]  # As 0.3.0 has stored it.
+    cluster.store.records[key] = msgspec.msgpack.encode(value)
+    before = dict(cluster.store.records)
+    with pytest.raises(OtherVersion, match=f"first update the ensemble with {LAST_RELEASE}"):
         refused("here")
     assert (cluster.store.records, cluster.running) == (before, set())
