@@ -30,7 +30,8 @@ The rules:
 - A10. A fenced run may have calls that the chain lacks. It is over only when it has saved its last state as a backup:
   under ``fenced/``, where nothing deletes it, or on a disk if the bucket refuses.
 - A11. An archive never passes to an earlier release of this package. Before a later one claims it, that copies the last
-  snapshot to ``updates/``, where nothing deletes it. That copy is the **way back**.
+  snapshot to ``updates/``, where nothing deletes it. That copy is the **way back**. The claim names a snapshot in the
+  later release's format, so that no restore replays the log of one release on the snapshot of another.
 
 **One cluster** writes and ends like this:
 

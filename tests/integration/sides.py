@@ -192,11 +192,12 @@ def _count_and_token(name: str) -> tuple[int, int]:
 def work_and_end(name: str, settings: dict[str, Any]) -> tuple[int, int]:
     """Start an ensemble, and stop it; or kill it, if its name says so. Return its last count and fencing token."""
     concoord.init(name, archive_takeover_s=3.0, **settings)
-    concoord.replicated(Ticker, name="ticker", ensemble=name).remote()
+    concoord.replicated(name="ticker", ensemble=name)(Ticker).remote()
     answered = _count_and_token(name)
     if not name.startswith("crashed"):
         concoord.shutdown(name)
         return answered
+    until(lambda: any(path.stat().st_size for path in Path(settings["storage"], name).rglob("log-*")))
     if settings["archive"]:
         concoord.flush(name)
     for actor_name in sorted(actors.all_names(name), key=lambda found: "acceptor" in found or "replica" in found):

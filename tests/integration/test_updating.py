@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -112,7 +113,7 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
 
 
 def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(tmp_path: Path) -> None:
-    saved = {
+    saved: dict[str, dict[str, Any]] = {
         name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}
         for name in ("disks", "both", "crashed-disks", "crashed-both")
     }
