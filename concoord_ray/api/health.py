@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
 from concoord_ray.archive.ownership import Reason
@@ -86,7 +86,7 @@ class EnsembleStatus:
     #: How many failure domains, such as zones, may fail at the same time. None if ``failure_domain`` is not set.
     tolerates_domain_failures: int | None = None
     #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows;
-    #: the ports of running members that cannot be reached; and ``near_limits``.
+    #: the ports of running members that cannot be reached; ``near_limits``; and ``drifting``.
     warnings: tuple[str, ...] = ()
     #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
     stays_on_head: bool = False
@@ -94,7 +94,7 @@ class EnsembleStatus:
     nodes_kept_alive: tuple[str, ...] = ()
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
-    #: They also name the objects and methods in which the replicas have lately differed, jumps of the clock, and
+    #: They also name the objects that are replicated by state because they have differed, jumps of the clock, and
     #: the node of a present or former leader whose link is slow.
     #: The last ones name members that are starved of CPU, and say what does not work with this version of Ray.
     notes: tuple[str, ...] = ()
@@ -114,11 +114,14 @@ class EnsembleStatus:
     near_limits: tuple[str, ...] = ()
     #: The largest objects and families, as of the last snapshot. Empty in a guest's status.
     sizes: Sizes = Sizes()  # noqa: RUF009  # It is frozen.
+    #: Those of the ``warnings`` that name a large object which differs between the replicas, so that its values may
+    #: change in a failover. They do not affect ``is_ready`` either: all other objects are safe.
+    drifting: tuple[str, ...] = ()
 
     @property
     def is_ready(self) -> bool:
         """Whether the ensemble is healthy, at full strength, caught up, and as well spread as the cluster allows."""
-        return self.is_healthy and set(self.warnings) <= set(self.near_limits)
+        return self.is_healthy and set(self.warnings) <= {*self.near_limits, *self.drifting}
 
     @property
     def has_quorum(self) -> bool:
@@ -295,6 +298,7 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
             *_stalls(reports.values()),
             *_mixed_releases(reports.values()),
             *(near_limits := limit_warnings(reports.values(), plan.config)),
+            *(drifting := _divergences(furthest, are_warnings=True)),
         ),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
@@ -302,13 +306,14 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
             *placement.notes_of(seen),
             *_slow_methods(load),
             *_archive_notes(archive),
-            *_divergences(reports),
+            *_divergences(furthest, are_warnings=False),
             *_clock_notes(reports.values()),
             *dict.fromkeys(text for report in reports.values() for text in report.pickling_warnings),
             *_slow_links(reports.values()),
         ),
         load=load,
         near_limits=near_limits,
+        drifting=drifting,
         sizes=max((each.sizes for each in reports.values()), key=lambda each: each.at_s, default=Sizes()),
         archive_lag_s=None if archive is None else archive.lag_s,
         release=None if furthest is None else furthest.release,
@@ -336,10 +341,10 @@ def _archive_notes(report: ArchiveReport | None) -> list[str]:
     return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
 
 
-def _divergences(reports: Mapping[actors.Key, MemberReport]) -> list[str]:
-    """Return a note for each class that is replicated by state."""
-    found = sorted(each for report in reports.values() for each in report.divergences)
-    return list({each.subject: each.text for each in found}.values())
+def _divergences(report: MemberReport | None, *, are_warnings: bool) -> tuple[str, ...]:
+    """Return the warnings, or the notes, about objects that have differed between the replicas."""
+    notes = () if report is None else report.divergences
+    return tuple(note.text for note in notes if note.is_warning == are_warnings)
 
 
 def _clock_notes(reports: Iterable[MemberReport]) -> list[str]:

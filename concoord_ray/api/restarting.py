@@ -242,7 +242,7 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     in_views = {(Role.REPLICA, index) for each in after if each.view for index in each.view.replicas}
     if {each.member for each in after} != set(serving.values()) or not in_views <= serving.keys():
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
-    # The leader's state is the one that callers have seen, also if there is no time left to mend a follower's.
+    # The leader's state is the one that callers have seen, also if there is no time left to repair a follower's.
     source = max(after, key=lambda each: (each.is_leader, each.applied_slot))
     taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(each.applied_slot for each in after))
     actors.wait([taking], _LAST_SLOT_S)

@@ -26,8 +26,8 @@ clients the name, for the errors of calls that time out behind it. If the leader
 replica has passed, the leader makes way for that one (``replication.leadership_transfer``).
 
 **A method that leaves another state than the leader's** is found by the digests in the log (``state_machine.digests``),
-and mended by a copy of that state (``replication.divergence``). From then on such copies follow its calls
-(``replication.state_copies``).
+and repaired by a copy of that state (``replication.anti_entropy``). If a small object differs again, such copies follow
+all its calls (``replication.state_copies``).
 
 **Clocks and random numbers** are the same on every replica:
 

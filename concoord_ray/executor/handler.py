@@ -94,8 +94,8 @@ class RequestHandler:
             for MARKER.entry, reading in enumerate(job.reads):
                 MARKER.session = reading.entry.session
                 replies.append(machine.read(reading.entry, reading.since_slot))
-                if (unsettled := job.plan.unsettled) and not machine.copies.is_independent(
-                    command_of(reading.entry), unsettled
+                if (uncommitted := job.plan.uncommitted) and not machine.copies.is_independent(
+                    command_of(reading.entry), uncommitted
                 ):
                     held += (MARKER.entry,)
         if job.keeps_garbage:

@@ -45,6 +45,9 @@ from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.limits import is_out_of_memory, or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 
+#: A budget that no value exhausts.
+WHOLE = 1 << 60
+_CONTAINERS_PER_PROGRESS = 10_000
 #: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
@@ -56,6 +59,9 @@ _RESULT_ITEMS = 10_000
 #: A larger set or dict counts by its length, unless its keys are strings or integers: it has no order to sample by.
 _RESULT_ENTRIES = 100_000
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+_SPECIAL = _PICKLING | {"__getnewargs__", "__getnewargs_ex__", "__getattribute__", "__slots__"}
+#: The size of an instance that has no state in C.
+_ORDINARY_BYTES = type("Ordinary", (), {}).__basicsize__
 #: Where pydantic 2 and 1 note which fields were given.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
 _UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
@@ -234,6 +240,58 @@ class Sampler(_ContentWalk):
             left -= self.add(each, max(1, left // (unread + 1) if identity(type(each)) in PLAIN else left // unread))
             unread -= identity(type(each)) not in PLAIN
         return budget - left
+
+
+class WholeHasher(Sampler):
+    """Hashes all of a state, with the budget ``WHOLE``. Calls wait meanwhile, so common values take short cuts."""
+
+    def __init__(self, seed: int, on_progress: Callable[[], None]) -> None:
+        """``on_progress`` is called now and then, so that a long walk is not taken for a hang."""
+        super().__init__(seed)
+        self._on_progress = on_progress
+        self._containers = 0
+        #: By the identity of a class: whether its instances consist of their ``__dict__`` alone.
+        self._is_ordinary: dict[int, bool] = {}
+
+    @override
+    def _state(self, value: Any, kind: TypeInfo, budget: int) -> list[Any]:
+        cls = type(value)
+        if identity(cls) not in self._is_ordinary:
+            self._is_ordinary[identity(cls)] = _is_ordinary(cls)
+        if self._is_ordinary[identity(cls)]:
+            names = or_nothing(sorted, vars(value).keys() - kind.cached)
+            return [*names, *map(vars(value).__getitem__, names)]
+        return super()._state(value, kind, budget)
+
+    @override
+    def _add_entries(self, base: str, value: Any, budget: int) -> int:
+        self._containers += 1
+        if not self._containers % _CONTAINERS_PER_PROGRESS:
+            self._on_progress()
+        if type(value) is list or type(value) is tuple:
+            items = value
+        elif base in ("dict", "collections.defaultdict"):
+            items = [*dict.keys(value), *dict.values(value)]
+        else:
+            return super()._add_entries(base, value, budget)
+        if PLAIN.issuperset(map(identity, map(type, items))):
+            self.tokens.append(_encoded(items))
+        else:
+            self.tokens.append(b"%d:" % len(items))
+            for item in items:
+                self.add(item, budget)
+        return 0
+
+
+def _is_ordinary(cls: type) -> bool:
+    """Return whether a class is written in Python, and has no say in how its instances are pickled or cached."""
+    bases = cls.__mro__[:-1]
+    if type(cls) is not type or not bases or cls in copyreg.dispatch_table or cls.__basicsize__ != _ORDINARY_BYTES:
+        return False
+    if not cls.__dictoffset__ or cls.__itemsize__ or type_name(cls).startswith(("pandas.", "concoord_ray.")):
+        return False
+    members = [(name, type_name(type(member))) for base in bases for name, member in vars(base).items()]
+    return not any(name in _SPECIAL or _LAZY.search(kind) for name, kind in members)
 
 
 class ResultHasher(Sampler):

@@ -91,20 +91,23 @@ Calls that cannot be repeated:
 - R25. The leader puts digests of its replies into its next batch, or into one of their own if no call follows. Soon
   after user code has run, it proposes a slot at which all replicas digest the objects' states, and logs those digests
   too. Every execution of a slot is checked against them. If a leader dies first, the next one logs its own.
-- R26. Another reply with the same state is no fault, and only has the object compared more closely. A follower with
-  another state goes on executing, and tells the leader. The leader then proposes a slot whose copy *mends* the object.
-  From that slot on, the version of the class is replicated by state (``tables.by_state`` says after which methods).
-- R27. A replica with a difference that is not mended takes no snapshot, answers no call, and makes way for a replica
-  that has none. If there is no such replica, its state becomes the ensemble's, unless the object has also replied
-  otherwise. All objects that so contradict their callers are quarantined in one slot, with their calls kept (Rule R22).
+- R26. Another reply alone is no fault, but has the whole object compared. A follower with another state goes on
+  executing, and tells the leader, which logs the difference. One copy of the leader's state then *repairs* the object.
+  If it differs again, a small object is replicated by state from then on, and a large one gets a warning
+  (``tables.replication_modes``).
+- R27. A replica with a difference that the log neither repairs nor warns of takes no snapshot, answers no call, and
+  makes way for a replica that has none. If there is no such replica, its state becomes the ensemble's, unless the
+  object has also replied otherwise. All objects that so contradict their callers are quarantined in one slot, with
+  their calls kept (Rule R22), except large ones that have differed before.
 - R28. Every replica executes every slot. If code has run that is replicated by state, the leader then logs a *copy* of
   what the slot has left of those groups, with the slot's answers. Every other execution of the slot takes that copy
-  before it goes on, also in a restart or a restore.
-- R29. Until its copy is decided, a state is *unsettled*. No reply that may depend on it is sent, and no standby or
+  before it goes on, also in a restart or a restore. A call that would need too large a copy is a fault (Rule R21).
+- R29. Until its copy is decided, a state is *uncommitted*. No reply that may depend on it is sent, and no standby or
   snapshot of it is kept. A leader goes on executing meanwhile, and answers the calls of other objects, unless these
   have drawn fencing tokens since.
 - R30. Each copy names the one before it, and of several that name the same, the first in the log counts. So if a leader
   dies before its copy is decided, the next leader's execution counts, and nobody was told of the first. A replica that
   has built on a copy which does not count rolls back. Where a log ends for good, the last execution counts.
-- R31. After a large copy the timers of its object are postponed. Calls are never held back.
+- R31. Work on large objects that no caller waits for gets a bounded share of the time: repairs, repeated comparisons
+  of a whole object, and the copies that timers cause. Calls are never held back.
 """

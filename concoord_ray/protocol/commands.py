@@ -86,7 +86,7 @@ class FaultKind(IntEnum):
     REPLY = 7
     #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
     CACHE = 8
-    #: Methods that have left another state than on the leader. That quarantines nothing: see ``Batch.mends``.
+    #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``.
     STATE = 9
 
 
@@ -113,6 +113,8 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
     keeps_calls: bool = False
     #: The replica whose state all others restore (Rule R23), or None.
     source: Member | None = None
+    #: For the kind ``STATE``: roughly the size of a copy of the object's group.
+    size_bytes: int = 0
 
     def __str__(self) -> str:
         where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
@@ -195,13 +197,15 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Deadlines after this time are left to later slots, even if they are due, so that a burst of them does not hold up
     #: other calls. None leaves none. The leader decides it, so that no object's timers depend on those of the others.
     horizon_ns: int | None = None
-    #: The objects to compare closely after this slot, because a replica has given another reply for them.
+    #: The objects to compare whole after this slot, because a replica has given another reply for them.
     examines: tuple[int, ...] = ()
-    #: The differences of states that a copy of this slot is to mend (Rule R26).
-    mends: tuple[FaultRecord, ...] = ()
+    #: The objects whose states have differed between replicas. Each needs a repair, now or later (Rule R26).
+    differences: tuple[FaultRecord, ...] = ()
     #: Copies of earlier slots, or pieces of them. All copies of slots below ``copied_below`` were decided before.
     copies: tuple[StateCopy, ...] = ()
     copied_below: int = 0
+    #: The objects that a copy of this slot is to repair.
+    repairs: tuple[int, ...] = ()
 
 
 class MethodFlag(IntFlag):
@@ -425,8 +429,9 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     ends_with: str | None = None
     #: Whether the ensemble has no archive, so that the processes of all other clusters are known to have ended.
     is_only_cluster: bool = False
-    #: Whether the class asks to be replicated by state; and what the decorator suspects it of, if anything.
+    #: Whether the class has ``replicate="state"``.
     by_state: bool = False
+    #: Ignored. Callers of 0.4.0 send it, so the position is taken.
     suspicion: str = ""
 
 
@@ -741,6 +746,8 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     #: The clocks of that state if it is another ensemble's. The copy's deadlines are then moved to this one's clocks.
     clocks: Clocks | None = None
     site: CallSite | None = None
+    #: The ``replication_modes.Mode`` of each object that had one, by its id in that state.
+    modes: dict[int, int] = {}
 
 
 Command = Union[
@@ -874,15 +881,15 @@ def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
     return (fault.slot, fault.objects[0]) in batch.raised
 
 
-def may_be_mended(fault: FaultRecord) -> bool:
+def may_be_repaired(fault: FaultRecord) -> bool:
     """Return whether a fault is that of a method or timer which has raised only here, perhaps in another state."""
     is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
     return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)
 
 
-def is_mended(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
+def is_repaired(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
     """Return whether one of these copies replaces what a call has left that has raised only here (Rule R24)."""
-    return may_be_mended(fault) and any(it.slot >= fault.slot and fault.objects[0] in it.objects for it in copies)
+    return may_be_repaired(fault) and any(it.slot >= fault.slot and fault.objects[0] in it.objects for it in copies)
 
 
 #: The value that fills a gap in the log.

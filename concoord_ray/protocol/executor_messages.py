@@ -44,7 +44,7 @@ class Executed(_JobMessage, tag=2):
     replies: list[Reply | None]
     #: For ``Execute.sampled``: the descriptions of the objects by id, and of the sessions by number, if they exist.
     names: tuple[dict[int, str], dict[int, str]] | None = None
-    #: The indexes of the reads that have seen an unsettled object (Rule R29).
+    #: The indexes of the reads that have seen an uncommitted object (Rule R29).
     held_reads: tuple[int, ...] = ()
 
 

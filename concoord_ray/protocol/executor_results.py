@@ -22,12 +22,14 @@ class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_fiel
     replies: tuple[int, ...]
 
 
-class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type", order=True):
-    """A note for the status on the class ``subject``, which is replicated by state since ``slot``."""
+class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type"):
+    """A note for the status on ``subject``, an object that has differed between replicas, as of ``slot``."""
 
     slot: int
     subject: str
     text: str
+    #: Whether the object's values may change in a failover.
+    is_warning: bool = False
 
 
 class Expiry(msgspec.Struct, frozen=True):
@@ -97,9 +99,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     wall_ns: int = 0
     #: The ensemble time at which the replicas should compare their states; None if no user's object waits for that.
     compare_at_ns: int | None = None
-    #: The first slot whose states wait for that comparison, and the time that the last close one has earned as a pause.
+    #: The first slot whose states wait for that comparison.
     uncompared_slot: int = 0
-    examined_s: float = 0.0
     #: This replica's digests of these slots, and the first slot whose digests are not in the log yet.
     digests: list[SlotDigests] = []
     unchecked_slot: int = 0
@@ -109,8 +110,10 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     audited: list[tuple[int, int, str]] = []
     #: The objects that have just been found to have replied otherwise than the leader's.
     other_replies: tuple[int, ...] = ()
-    #: All differences from the leader's states that are not mended yet: see ``state_machine.digests.differences``.
+    #: All differences from the leader's states that the log lacks yet: see ``state_machine.digests.differences``.
     differences: tuple[FaultRecord, ...] = ()
+    #: The large objects that have waited longest for a repair, as (object id, size).
+    unrepaired: tuple[tuple[int, int], ...] = ()
     #: The slot after one at which sessions, tokens, time or variables have differed from the leader's; else 0.
     rest_differs_at: int = 0
     #: The names of the variables that have differed.
@@ -118,10 +121,10 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: The copy that the executor has made of the last slot, and the checksum of the last one that its state has.
     copy: StateCopy | None = None
     last_copy: bytes = b""
-    #: The replies that must wait until all copies so far are decided, and further objects that depend on those.
+    #: The replies that must wait until all copies so far are committed, and further objects that depend on those.
     held: tuple[Reply, ...] = ()
-    unsettled: tuple[int, ...] = ()
-    #: The notes on all classes that are replicated by state; None if they have not changed.
+    uncommitted: tuple[int, ...] = ()
+    #: The status's notes on objects that have differed; None if they have not changed.
     notes: tuple[Divergence, ...] | None = None
     #: What user code has printed in these slots, unless a reply has it.
     output: tuple[LooseOutput, ...] = ()

@@ -44,6 +44,7 @@ class Addition(NamedTuple):
 #: another value than its default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
     "OpenSession.shows_output": Addition("0.5.0", ""),
+    "Reinstate.modes": Addition("0.5.0", ""),
 }
 
 

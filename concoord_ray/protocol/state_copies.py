@@ -9,14 +9,12 @@ from msgspec.structs import replace
 
 from concoord_ray.protocol.commands import Batch, StateCopy
 
-#: A larger copy holds up other calls, so the calls of its object are paced (Rule R31).
-LARGE_COPY_BYTES = 64 << 10
-_PACED_BYTES_PER_S = 4 << 20
-
-
-def pause_after_s(size_bytes: int) -> float:
-    """Return how long the next copy of a large state has to wait after one of this size."""
-    return size_bytes / _PACED_BYTES_PER_S
+#: A copy up to this size costs about as much as a call. Only so small an object is replicated by state unasked.
+SMALL_COPY_BYTES = 32 << 10
+#: The limit of ``replicate="state"``. All other calls wait while a copy is made, some 0.1 s for each megabyte.
+MAX_COPY_BYTES = 4 << 20
+#: One slot repairs objects of this size in total, or a single larger one.
+REPAIR_SLOT_BYTES = 256 << 10
 
 
 class CopyPlan(msgspec.Struct, array_like=True, gc=False):
@@ -26,8 +24,8 @@ class CopyPlan(msgspec.Struct, array_like=True, gc=False):
     copies: list[StateCopy] = []
     #: No other slot below this one has a copy.
     complete_below: int = 0
-    #: The objects whose state depends on a copy that is not decided yet (Rule R29).
-    unsettled: set[int] = set()
+    #: The objects whose state depends on a copy that is not committed yet (Rule R29).
+    uncommitted: set[int] = set()
 
 
 class CopyChain:
@@ -40,6 +38,8 @@ class CopyChain:
         self._next: dict[bytes, tuple[int, StateCopy]] = {}
         #: The data of incomplete copies, by slot and checksum, and then by offset.
         self._pieces: dict[tuple[int, bytes], dict[int, bytes]] = {}
+        #: By object id, the last slot that has logged a difference of it, and so promised a copy.
+        self.promised: dict[int, int] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -49,6 +49,8 @@ class CopyChain:
     def add(self, slot: int, batch: Batch) -> None:
         """Read the next decided batch."""
         self.complete_below = max(self.complete_below, batch.copied_below)
+        for fault in batch.differences:
+            self.promised[fault.objects[0]] = slot
         for piece in batch.copies:
             pieces = self._pieces.setdefault((piece.slot, piece.checksum), {})
             pieces[piece.offset] = piece.data
@@ -69,3 +71,4 @@ class CopyChain:
         """Forget what a state that has all slots below this one needs no more."""
         self._next = {previous: found for previous, found in self._next.items() if found[0] >= slot}
         self._pieces = {key: pieces for key, pieces in self._pieces.items() if key[0] >= slot}
+        self.promised = {object_id: since for object_id, since in self.promised.items() if since >= slot}

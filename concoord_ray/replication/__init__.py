@@ -7,7 +7,7 @@
 2. Every replica passes the decided slots to its executor (``roles.supervisor``), where ``state_machine``
    executes them in order. ``tables.object_table`` calls the method, and ``tables.sessions`` remembers the reply.
 3. The leader replies. A blocking method parks its call instead (``runtime.waiting``), and a later command answers it.
-   If the class is replicated by state, the reply first waits for a second slot, with a copy (``state_copies``).
+   If the object is replicated by state, the reply first waits for a second slot, with a copy (``state_copies``).
 
 A **read**, such as a ``@readonly`` call, needs no slot: the leader confirms with a majority that it still leads, and
 then reads. A command above 256 kB is attached to its messages instead of being copied into them

@@ -21,7 +21,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import accumulate
-from math import floor, inf
+from math import floor
 from typing import Any
 
 import msgspec
@@ -50,7 +50,6 @@ from concoord_ray.protocol.commands import (
     Quarantine,
     Reading,
     Refusal,
-    SlotDigests,
     encode_message,
 )
 from concoord_ray.protocol.executor_results import Applied, Differences, too_large
@@ -70,11 +69,10 @@ from concoord_ray.protocol.messages import (
     ShowOutput,
 )
 from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
-from concoord_ray.replication.divergence import Mending
+from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.replication.output import OutputRelay
 from concoord_ray.replication.snapshot_transfer import StateKeeping, StateMessage
-from concoord_ray.replication.state_copies import Copies
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.
 _ENTRY_BYTES = 32
@@ -87,10 +85,6 @@ _MAX_BATCH_COMMANDS = 4096
 _MAX_RAISED = 32
 _MAX_BATCH_BYTES = 4 << 20
 _MAX_BYTES_IN_FLIGHT = 16 << 20
-#: Digests wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
-_DIGESTS_WAIT_S = 0.005
-#: The size that is allowed for one object's digest in a batch.
-_DIGEST_BYTES = 128
 
 
 def size_of(entry: Entry) -> int:
@@ -379,7 +373,13 @@ class Service:
     """
 
     def __init__(
-        self, replica: Replica, config: Config, now_s: float, entropy: Callable[[int], bytes], generation: int = 0
+        self,
+        replica: Replica,
+        anti_entropy: AntiEntropy,
+        config: Config,
+        now_s: float,
+        entropy: Callable[[int], bytes],
+        generation: int = 0,
     ) -> None:
         """``entropy`` returns the given number of random bytes, which nobody can guess.
 
@@ -389,10 +389,9 @@ class Service:
         self._entropy = entropy
         #: Messages for the role to send, in order.
         self.to_clients: list[ToClient] = []
-        #: These keep this replica's state equal to the others'. The role replaces ``copies`` by its supervisor's.
+        #: These keep this replica's state equal to the others'.
         self.state = StateKeeping(replica, config)
-        self.mending = Mending(replica, config)
-        self.copies = Copies()
+        self.anti_entropy = anti_entropy
         self.output = OutputRelay(replica, self._try_send)
         self.stall = Stall(replica)
         self._slow_link = SlowLink(replica)
@@ -425,13 +424,8 @@ class Service:
         self._horizon_ns: int | None = None
         #: The latest slot that this leadership has stamped, and the time up to which it handles deadlines.
         self._stamped_slot = self._handled_ns = -1
-        #: When the replicas should compare their states, whether that time has come, and the last slot that this
-        #: leadership has proposed for it.
-        self._compare_at_ns: int | None = None
-        self._is_comparison_due = False
         #: Whether the run is being stopped, so that comparisons make no pauses. The role sets it.
         self.is_stopping = False
-        self._comparing_slot = self._uncompared_slot = -1
         self._ticked_at_s = now_s
         #: Every slot below this one is applied here.
         self.applied_slot = 0
@@ -439,18 +433,15 @@ class Service:
         self.last_token = self._checked_slot = 0
         self._least_token = token_floor(generation)
         self._raised: dict[tuple[int, int], None] = {}
-        #: This replica's digests, by slot, until the log has the leader's. This leadership has proposed
-        #: those below ``_proposed_below``, and the others have waited since ``_digested_at_s``.
-        self.unchecked: dict[int, SlotDigests] = {}
-        self._proposed_below, self._digested_at_s = 0, now_s
-        self._max_digests = (config.max_frame_bytes - config.max_payload_bytes) // _DIGEST_BYTES
         self.quarantined: tuple[Quarantine, ...] = ()
         #: For ``HandingOver``: when this run was last known to be on its way to a release. The role sets it.
         self.progress_at_s: float | None = None
 
     def wants_flush(self) -> bool:
         """Return whether ``flush`` has work to do: commands to propose, or reads that can go to their next stage."""
-        if (self._backlog.waiting and self._has_window()) or (self.copies.has_unproposed and self._may_log_copy()):
+        if self._backlog.waiting and self._has_window():
+            return True
+        if self.anti_entropy.copies.has_unproposed and self._may_log_copy():
             return True
         if not self.readings.unanswered:
             return False
@@ -491,14 +482,14 @@ class Service:
 
     def _may_stamp(self) -> bool:
         """Return whether a slot may be proposed. With differences of its own, a leader first has to deal with those."""
-        return self._may_propose() and not self.mending.differences
+        return self._may_propose() and not self.anti_entropy.differences
 
     def _may_propose(self) -> bool:
         return self.replica.leader.has_window(self._config.max_slots_in_flight) and not self.replica.is_pausing
 
     def _may_log_copy(self) -> bool:
         """Return whether to propose the next pieces of copies. Large ones leave most of the window to calls."""
-        leader, first = self.replica.leader, self.copies.first_own
+        leader, first = self.replica.leader, self.anti_entropy.copies.first_own
         has_room = first is not None and (first.size_bytes <= self._config.copy_piece_bytes or leader.has_window(2))
         return has_room and self._may_stamp() and self.replica.learner.next_slot >= leader.adopted_below
 
@@ -531,8 +522,7 @@ class Service:
         """All slots below this one are known to have left the leader's state, or there is no leader to wait for."""
         if self._leadership[1] is None:
             return self.applied_slot
-        uncompared: tuple[int, ...] = () if self._compare_at_ns is None else (self._uncompared_slot,)
-        return min((self.applied_slot, *self.unchecked, *uncompared, *(each.slot for each in self.mending.differences)))
+        return self.anti_entropy.checked_slot(self.applied_slot)
 
     def age_s(self, stamp_ns: int, now_s: float) -> float:
         """Return the seconds that have passed since the leader gave a batch the timestamp ``stamp_ns``."""
@@ -550,8 +540,8 @@ class Service:
 
     def is_at_rest(self, now_s: float) -> bool:
         """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
-        has_work = self._backlog.waiting or self.readings.unanswered or self.unchecked or self.state.has_work
-        has_work = has_work or self.mending.has_work or self._compare_at_ns is not None
+        has_work = self._backlog.waiting or self.readings.unanswered or self.state.has_work
+        has_work = has_work or self.anti_entropy.has_work
         return not has_work and self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
 
     def rest_s(self, now_s: float) -> float:
@@ -596,7 +586,7 @@ class Service:
         elif isinstance(message, _ABOUT_STATE):
             self.state.receive(source, message, now_s)
         elif isinstance(message, Differences):
-            self.mending.receive(message)
+            self.anti_entropy.receive(message, self.replica)
         else:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
@@ -649,17 +639,10 @@ class Service:
             self._time_ns, self._time_at_s = applied.time_ns, now_s
         if self.readings.early:
             self.readings.applied(applied.next_slot)
-        self._next_deadline_ns, self._compare_at_ns = applied.next_deadline_ns, applied.compare_at_ns
+        self._next_deadline_ns = applied.next_deadline_ns
         self._horizon_ns = applied.horizon_ns
-        self._uncompared_slot = applied.uncompared_slot
         self._backlog.applied(applied.next_slot)
         self._overfull, self.last_token = applied.crowded, applied.last_token
-        while self.unchecked and (slot := next(iter(self.unchecked))) < applied.unchecked_slot:
-            del self.unchecked[slot]
-        for digests in applied.digests:
-            if digests.slot >= applied.unchecked_slot:
-                self.unchecked[digests.slot] = digests
-                self._digested_at_s = min(self._digested_at_s, now_s)
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
         if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0 or applied.held:
@@ -678,7 +661,7 @@ class Service:
                 self._leases.pop(session, None)
         if applied.output or applied.ended:
             self.output.executed(applied)
-        self.mending.executed(applied, now_s)
+        self.anti_entropy.executed(applied, self.replica, now_s)
         if applied.rest_differs_at and not self.state.differs_at:  # A later slot would restart the transfer.
             self.state.differs_at = applied.rest_differs_at
         if not self.replica.leader.is_leading:  # Before the replies: a leader that is out of step must send none.
@@ -707,6 +690,17 @@ class Service:
                 if not self._left or client not in self._left:
                     self.to_clients.append((client, reply))
 
+    def answer_released(self) -> None:
+        """Send the replies that have waited for copies which are committed now."""
+        copies = self.anti_entropy.copies
+        released, copies.released = copies.released, []
+        for reply in released:
+            self.answer(reply)
+
+    def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:
+        """Record the fault at which the executor waits, None if it does not. Call it before each ``tick``."""
+        self.state.fault_records.stopped_at(fault, now_s, self.anti_entropy.differences)
+
     def tick(self, now_s: float) -> None:
         """Check the timeouts and leases. Call this after all messages that have arrived were received."""
         if now_s - self._ticked_at_s > self._config.election_timeout_s:
@@ -715,13 +709,11 @@ class Service:
         self.replica.time_ns = self.now_ns(now_s)
         self.replica.tick(now_s)
         self.state.tick(now_s)
-        self.mending.tick(now_s)
+        self.anti_entropy.tick(self.replica, self.state.fault_records.fault, now_s)
         self.stall.tick(now_s)
         self._slow_link.tick(now_s)
         self._notice_leadership(now_s)
-        is_time = self._compare_at_ns is not None and (self.is_stopping or self._compare_at_ns <= self.now_ns(now_s))
-        self._is_comparison_due = is_time and self._comparing_slot < self.applied_slot
-        if now_s - self._digested_at_s >= _DIGESTS_WAIT_S and self._may_stamp():
+        if self.anti_entropy.digests.have_waited(now_s) and self._may_stamp():
             self.log_digests(now_s)
         if self._leadership[0] and now_s >= self._leases_hold_until_s:
             self._expire_leases(now_s)
@@ -729,12 +721,11 @@ class Service:
     def flush(self, now_s: float, wall_ns: int) -> None:
         """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
         leader = self.replica.leader
-        while self.copies.has_unproposed and self._may_log_copy():
-            self._propose((), now_s, wall_ns, copies=self.copies.take_pieces(self._config.copy_piece_bytes))
+        copies = self.anti_entropy.copies
+        while copies.has_unproposed and self._may_log_copy():
+            self._propose((), now_s, wall_ns, copies=copies.take_pieces(self._config.copy_piece_bytes))
         if not leader.is_leading or self.replica.is_ending:
             return
-        if self._is_comparison_due or self.mending.has_work:
-            self._propose_comparison(now_s, wall_ns)
         while self._backlog.waiting and self._has_window():
             self._propose(self._backlog.next_batch(leader.next_slot), now_s, wall_ns)
         deadline_ns = self._next_deadline_ns
@@ -747,45 +738,29 @@ class Service:
                 self._propose((), now_s, wall_ns)
             self.readings.advance(now_s)
 
-    def _propose_comparison(self, now_s: float, wall_ns: int) -> None:
-        """Propose a slot that compares states, examines objects or mends differences, if any of that is due."""
-        mends = self.mending.take_mends() if self._may_propose() else ()
-        examines = self.mending.take_examines(now_s) if self._may_stamp() else ()
-        compares = bool(mends) or (self._is_comparison_due and self._may_stamp())
-        if compares or examines:
-            self._propose((), now_s, wall_ns, compares=compares, examines=examines, mends=mends)
-        if compares:
-            self._is_comparison_due, self._comparing_slot = False, self._stamped_slot
+    def propose_upkeep(self, now_s: float, wall_ns: int) -> None:
+        """Propose the fault records, comparisons and repairs that are due, even if the backlog or the log is full.
 
-    def propose_fault_records(self, now_s: float, wall_ns: int) -> None:
-        """Propose the fault records that are due, even if the backlog or the log is full. Call it after ``tick``."""
+        Call it after ``tick``.
+        """
         due = self.state.fault_records.take_due(now_s) if self._may_propose() else ()
-        self.mending.mend(each for each in due if each.kind is FaultKind.STATE)
-        if fault_records := tuple(each for each in due if each.kind is not FaultKind.STATE):
+        self.anti_entropy.repair_own((fault for fault in due if fault.kind is FaultKind.STATE), self.replica)
+        if fault_records := tuple(fault for fault in due if fault.kind is not FaultKind.STATE):
             self._propose((), now_s, wall_ns, fault_records=fault_records)
+        if self._may_propose() and not self.replica.is_ending:
+            compare_at_ns = self.anti_entropy.digests.compare_at_ns
+            may_compare = compare_at_ns is not None and (self.is_stopping or compare_at_ns <= self.now_ns(now_s))
+            if work := self.anti_entropy.take_work(self.replica, now_s, may_compare=may_compare):
+                self._propose((), now_s, wall_ns, **work)
 
     def log_digests(self, now_s: float) -> None:
         """If this replica leads, propose its digests that no batch has taken yet (Rule R25)."""
-        while self.replica.leader.may_propose and (digests := self._take_digests(is_alone=True)):
-            batch = Batch(0, 0, (), digests=digests, copied_below=self.copies.decided_below)
+        anti_entropy, leader = self.anti_entropy, self.replica.leader
+        if self.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
+            return
+        while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
+            batch = Batch(0, 0, (), digests=digests, copied_below=anti_entropy.copies.committed_below)
             self.replica.propose(encode_message(batch), now_s)
-
-    def _take_digests(self, *, is_alone: bool = False) -> tuple[SlotDigests, ...]:
-        """Return the digests to propose next: as many as fit into a frame beside the entries, or one slot's alone."""
-        if self.applied_slot < self.replica.leader.adopted_below:  # An adopted slot may have the last leader's.
-            return ()
-        taken: list[SlotDigests] = []
-        room = self._max_digests
-        for slot in sorted(self.unchecked):
-            if slot >= self._proposed_below:
-                room -= len(self.unchecked[slot].by_object) + len(self.unchecked[slot].states)
-                if room < 0 and (taken or not is_alone):
-                    break
-                taken.append(self.unchecked[slot])
-                self._proposed_below = slot + 1
-        else:
-            self._digested_at_s = inf
-        return tuple(taken)
 
     def _is_connected(self, now_s: float) -> bool:
         """Return whether a majority of the acceptors answered recently.
@@ -858,6 +833,8 @@ class Service:
         stamp_ns, horizon_ns = self.now_ns(now_s), self._horizon_ns
         self._handled_ns = stamp_ns if horizon_ns is None else min(stamp_ns, horizon_ns)
         applied, raised = self.applied_slot, tuple(self._raised)
+        digests = self.anti_entropy.digests
+        has_digests = digests.unchecked and applied >= self.replica.leader.adopted_below
         batch = Batch(
             stamp_ns,
             wall_ns,
@@ -868,9 +845,9 @@ class Service:
             checked_slots=applied - self._checked_slot,
             raised=raised,
             entropy=self._entropy(ENTROPY_BYTES),
-            digests=self._take_digests() if self.unchecked else (),
+            digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
-            copied_below=self.copies.decided_below,
+            copied_below=self.anti_entropy.copies.committed_below,
             **more,
         )
         self._checked_slot = applied
@@ -921,12 +898,12 @@ class Service:
             return
         was_leader, self._leadership = self._leadership[0], leadership
         if serves and not was_leader:
-            self._handled_ns = self._stamped_slot = self._comparing_slot = -1
-            self._checked_slot, self._proposed_below, self._digested_at_s = self.applied_slot, 0, now_s
+            self._handled_ns = self._stamped_slot = -1
+            self._checked_slot = self.applied_slot
             self._restart_leases(now_s)
             # The leases in a recovered state have length 0, so their sessions end before the first call.
             self._expire_leases(now_s)
-            self.copies.propose_anew()
+            self.anti_entropy.begin_leading(now_s)
         elif was_leader and not serves:
             self._routes.clear()
             self._backlog.clear()

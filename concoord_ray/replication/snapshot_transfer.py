@@ -20,7 +20,6 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.snapshots import header as snapshot_header
-from concoord_ray.protocol.state_copies import pause_after_s
 from concoord_ray.replication.catching_up import Lag
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 
@@ -36,6 +35,8 @@ _LONG_PATIENCE = 240
 _SLOWER = 4
 #: A repair by the leader's snapshot starts a new executor, so there is at most one in this time, on average.
 _REPAIR_PAUSE_S = 5.0
+#: A large snapshot adds to that pause.
+_REPAIRED_BYTES_PER_S = 4 << 20
 #: After a quiet time, repairs whose pauses would add up to this follow each other at once.
 _REPAIR_BURST_S = 15.0
 #: The snapshot number in a pull that accepts any snapshot which is new enough.
@@ -77,7 +78,7 @@ class Snapshot(NamedTuple):
     #: a backup or a recovery: other replicas may be able to pickle those groups.
     faults: Sequence[FaultRecord] = ()
     #: False if the log may yet replace a part of this state (Rule R29). That too is only good for a recovery.
-    is_settled: bool = True
+    is_committed: bool = True
 
 
 def of_no_use(slot: int) -> SnapshotChunk:
@@ -391,7 +392,7 @@ class StateKeeping:
 
     If a replica needs slots that no log has any more, its log continues from the snapshot. Otherwise it keeps its log,
     and executes the slots after the snapshot again. It does so with the leader's snapshot if its sessions, tokens,
-    time or variables differ from the leader's, which no copy of a group mends.
+    time or variables differ from the leader's, which no copy of a group repairs.
 
     A replica also asks for a snapshot while its executor waits at a fault, since another replica may not have that
     fault. And it asks when it is **out of step** (Rule R23). That means that it has executed calls that a fault record
@@ -515,7 +516,7 @@ class StateKeeping:
             self.trials.made(Snapshot(header.next_slot, self.install), now_s)
             self._tried()
             if self.differs_at:
-                pause_s = _REPAIR_PAUSE_S + pause_after_s(len(self.install))
+                pause_s = _REPAIR_PAUSE_S + len(self.install) / _REPAIRED_BYTES_PER_S
                 self._repair_at_s = max(self._repair_at_s, now_s - _REPAIR_BURST_S) + pause_s
             self.differs_at = self._in_step_from = 0
             self.fault_records.stopped_at(None, now_s)
@@ -534,7 +535,7 @@ class StateKeeping:
             replica.abdicate(now_s)
         if self._in_step_from:
             self._lead_if_alone(now_s)
-        # The record of a fault, or the copy that mends a difference, normally arrives within an election timeout.
+        # The record of a fault, or the copy that repairs a difference, normally arrives within an election timeout.
         has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
         is_stopped = self._stopped_slot() is not None and has_waited
         leader, sources = replica.election.leader, replica.peers

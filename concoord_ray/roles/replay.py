@@ -22,6 +22,7 @@ from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState, value_with
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.messaging import FailStop
@@ -56,7 +57,8 @@ class _Replay:
     def __init__(self, boot: Boot, saved: SavedState) -> None:
         self.result: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
         self.fail_stop = FailStop(self._fail)
-        self.supervisor = Supervisor(boot, self._executed, self.fail_stop)
+        self._anti_entropy = AntiEntropy(boot.config)
+        self.supervisor = Supervisor(boot, self._anti_entropy, self._executed, self.fail_stop)
         self.supervisor.is_at_end = True
         self.applied_slot = -1
         self._saved = saved
@@ -78,7 +80,7 @@ class _Replay:
         if supervisor.fault is not None:
             self._add(self._with_kept_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
-            if contradictions := [each for each in supervisor.differences if each.kind is FaultKind.REPLY]:
+            if contradictions := [each for each in self._anti_entropy.differences if each.kind is FaultKind.REPLY]:
                 self._add(*map(self._with_kept_calls, contradictions))
             else:
                 self._is_saving = True

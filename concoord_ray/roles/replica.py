@@ -39,6 +39,7 @@ from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied, Differences, Sizes, Usage
 from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
+from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.service import Service, ToClient
 from concoord_ray.replication.snapshot_transfer import SNAPSHOT_RETRY_S, Snapshot, SnapshotSchedule, StateMessage
 from concoord_ray.roles.archiver import Archiver, send_to_successor
@@ -85,6 +86,7 @@ class ReplicaRole(MessageHandler):
         self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)
         self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
         self._replies = Replies(self.messenger.peers, boot.config.max_queued_commands, self._crowded, self._has_room)
+        self._anti_entropy = AntiEntropy(boot.config)
         self._service: Service | None = None
         self._supervisor: Supervisor | None = None
         self._archiver: Archiver | None = None
@@ -132,7 +134,9 @@ class ReplicaRole(MessageHandler):
         If the start fails, the data directory is unlocked, so that another attempt can use it.
         """
         try:
-            self._supervisor = Supervisor(self.messenger.boot, self._executed, self.messenger.fail_stop)
+            self._supervisor = Supervisor(
+                self.messenger.boot, self._anti_entropy, self._executed, self.messenger.fail_stop
+            )
             await self.messenger.start()
         except BaseException:  # Otherwise the next attempt, in this process too, would find its data in use.
             if self._supervisor is not None:
@@ -204,7 +208,7 @@ class ReplicaRole(MessageHandler):
     async def save(self, slot: int) -> None:
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.
 
-        The replica first waits until these slots are compared with the leader's, and mended if they differ.
+        The replica first waits until these slots are compared with the leader's, and repaired if they differ.
         """
         service, store = self._service, self._snapshot_store
         if service is None or self._supervisor is None:
@@ -254,9 +258,7 @@ class ReplicaRole(MessageHandler):
         now_s = time.monotonic()
         rng = random.Random(self.messenger.me.incarnation)
         replica = Replica(self.messenger.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self._service = Service(replica, config, now_s, os.urandom, self.messenger.boot.generation)
-        if self._supervisor is not None:
-            self._service.copies = self._supervisor.copies
+        self._service = Service(replica, self._anti_entropy, config, now_s, os.urandom, self.messenger.boot.generation)
         if config.archive:
             self._archiver = Archiver(self.messenger, self._service, self._process)
         start = saved if saved is not None else self._seed
@@ -346,13 +348,12 @@ class ReplicaRole(MessageHandler):
         supervisor.tick(now_s)
         self._monitor.sampled(supervisor.slow_log)
         if not self._is_displaced:
-            service.mending.differences, service.mending.fault = supervisor.differences, supervisor.fault
-            service.state.fault_records.stopped_at(supervisor.fault, now_s, supervisor.differences)
+            service.stopped_at(supervisor.fault, now_s)
             service.stall.slot = supervisor.stuck_slot
             service.held_up(supervisor.slow_log.in_the_way, now_s)
             service.tick(now_s)
             # Both clocks are read at one moment, or a slow tick would look like a jump of the wall clock.
-            service.propose_fault_records(time.monotonic(), time.time_ns())
+            service.propose_upkeep(time.monotonic(), time.time_ns())
             service.flush(time.monotonic(), time.time_ns())
             self._monitor.check_clock(service, time.monotonic(), time.time_ns())
             self._perform()
@@ -412,7 +413,7 @@ class ReplicaRole(MessageHandler):
             memory_warning="" if (memory := self._memory_use()) is None else memory.warning,
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
-            divergences=service.mending.notes,
+            divergences=self._anti_entropy.notes,
             clock_jumps=self._monitor.clock_jumps,
             lagging=service.replica.lagging,
             decided_slot=service.replica.read_barrier,
@@ -479,10 +480,8 @@ class ReplicaRole(MessageHandler):
             reads, service.readings.ready = service.readings.ready, []
             supervisor.execute(decisions, reads)
             self._snapshot_store.logged(decisions)
-        if supervisor.copies.released:
-            released, supervisor.copies.released = supervisor.copies.released, []
-            for reply in released:
-                service.answer(reply)
+        if self._anti_entropy.copies.released:
+            service.answer_released()
         if service.to_clients and not self._is_ending:
             messages, service.to_clients = service.to_clients, []
             self._monitor.sent(messages)
@@ -509,7 +508,8 @@ class ReplicaRole(MessageHandler):
     def _replace_state(self, service: Service, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
         """Restore a snapshot. If it is another replica's, write one soon, since the disk may have a wrong state."""
         supervisor.restore(snapshot)
-        service.state.install, self._held, service.unchecked, service.mending.differences = None, [], {}, ()
+        service.state.install = None
+        self._held = []
         self._snapshot_store.schedule.want(header(snapshot).next_slot)
 
     def _announce_changes(self, replica: Replica) -> None:
@@ -594,9 +594,9 @@ class ReplicaRole(MessageHandler):
 
     def _snapshot_taken(self, taken: Snapshot | SnapshotFailed) -> None:
         self._is_taking_snapshot = False
-        is_unsettled = isinstance(taken, Snapshot) and not taken.is_settled
+        is_uncommitted = isinstance(taken, Snapshot) and not taken.is_committed
         service = self._service
-        if service is not None and (service.state.is_wrong or (is_unsettled and service.replica.election.leader)):
+        if service is not None and (service.state.is_wrong or (is_uncommitted and service.replica.election.leader)):
             # Drop this snapshot. Calls of ``snapshot`` keep waiting, for one of the right state.
             self._perform()
             return
@@ -618,7 +618,7 @@ class ReplicaRole(MessageHandler):
                 asked.set_result(taken.data)
             else:
                 self._snapshot_requests.append((slot, asked))
-        if self._service is not None and isinstance(taken, Snapshot) and not (taken.faults or is_unsettled):
+        if self._service is not None and isinstance(taken, Snapshot) and not (taken.faults or is_uncommitted):
             if self._archiver is not None:
                 self._archiver.offer(taken)
             self._monitor.snapshot_bytes = len(taken.data)
@@ -645,8 +645,6 @@ class ReplicaRole(MessageHandler):
             self._loaded = applied
             self._has_loaded.set()
             return
-        if self._supervisor is not None:
-            service.mending.differences = self._supervisor.differences
         if applied is not None:
             self._monitor.executed(service, applied, time.monotonic())
             service.executed(applied, time.monotonic())

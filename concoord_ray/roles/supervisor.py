@@ -12,7 +12,7 @@ A fork has none of a library's threads, and polars waits for them for ever. So a
 the standby. The last one from before the threads stays until the next snapshot, and from then on a rollback starts from
 the last snapshot. Once a fork has got stuck in a snapshot, the executor takes the snapshots itself.
 
-Standbys and snapshots are made only of a state that the log cannot overrule (Rule R29): one that has no undecided
+Standbys and snapshots are made only of a state that the log cannot overrule (Rule R29): one that has no uncommitted
 copy, and no difference from the leader's.
 """
 
@@ -37,7 +37,8 @@ from concoord_ray.protocol.commands import (
     Reading,
     StateCopy,
     has_raised,
-    is_mended,
+    is_repaired,
+    may_be_repaired,
 )
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.execution_marker import Position
@@ -57,9 +58,8 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
-from concoord_ray.protocol.state_copies import CopyChain
+from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
-from concoord_ray.replication.state_copies import Copies
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryGrowth, MemoryUse
@@ -95,7 +95,7 @@ _WARN_AFTER_S = 1.0
 _EXCESS_S, _MOST_EXCESS_S = 0.05, 0.5
 
 #: After this long a state that the log may overrule gets a snapshot all the same, since there may be no leader left.
-_SETTLING_S = 1.0
+_COMMIT_WAIT_S = 1.0
 
 #: A function that is called with a snapshot, or with an error that no object is to blame for.
 Taken = Callable[["Snapshot | SnapshotFailed"], None]
@@ -171,15 +171,15 @@ class _Snapshots:
         self.watchdog = _Watchdog(timeout_s)
         #: The warnings of libraries while the last snapshot was pickled.
         self.warnings: list[str] = []
-        self._is_fork = self._is_settled = True
+        self._is_fork = self._is_committed = True
         self._data = ChunkedBytes()
         #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
         self._faults: list[FaultRecord] = []
         self._earlier: list[FaultRecord] = []
 
     def begin(self, process: ExecutorProcess, last_copy: bytes | None, *, is_fork: bool = True) -> None:
-        """Ask ``process`` to take the snapshot. ``last_copy`` is None if its state is settled."""
-        self.process, self._is_fork, self._is_settled = process, is_fork, last_copy is None
+        """Ask ``process`` to take the snapshot. ``last_copy`` is None if its state is committed."""
+        self.process, self._is_fork, self._is_committed = process, is_fork, last_copy is None
         self.watchdog.reset()
         process.send(Save(self._faults, self._earlier, is_fork, last_copy))
 
@@ -199,7 +199,7 @@ class _Snapshots:
                     logger.warning(text)
             self._earlier, self.warnings = response.omitted, response.warnings
             self.watchdog.forgive()
-            self.end(snapshot := Snapshot(response.slot, self._data, response.faults, self._is_settled))
+            self.end(snapshot := Snapshot(response.slot, self._data, response.faults, self._is_committed))
             return snapshot
         elif (fault := response.fault if type(response) is RequestFailed else self.watchdog.blame(process)) is None:
             self.abandon()
@@ -233,13 +233,16 @@ class Supervisor:
     """
 
     def __init__(
-        self, boot: Boot, done: Callable[[Applied | None, list[Reply | Reading]], None], fail_stop: FailStop
+        self,
+        boot: Boot,
+        anti_entropy: AntiEntropy,
+        done: Callable[[Applied | None, list[Reply | Reading]], None],
+        fail_stop: FailStop,
     ) -> None:
         #: The fault that waits for a fault record. Until then neither the fault's slot nor any read is executed.
         self.fault: FaultRecord | None = None
-        #: The executor's ``Applied.differences``. It goes on with slots meanwhile, but not with reads.
-        self.differences: tuple[FaultRecord, ...] = ()
-        self.copies = Copies()
+        self._anti_entropy = anti_entropy
+        self._copies = anti_entropy.copies
         #: Whether this replica's copies are the next in the log, so that the executor need not wait after making one;
         #: and whether the log has ended, so that they count without being decided.
         self.leads = self.is_at_end = False
@@ -268,8 +271,8 @@ class Supervisor:
         self._log: list[bytes] = []
         self._fault_records: list[FaultRecord] = []
         self._standby_slot = 0
-        #: The checksum of the standby's last copy, and for how long the executor's state has not been settled.
-        self._standby_copy, self._unsettled_s = b"", 0.0
+        #: The checksum of the standby's last copy, and for how long the executor's state has not been committed.
+        self._standby_copy, self._uncommitted_s = b"", 0.0
         #: Whether the executor has yet to take the leader's copy of its last slot in place of its own.
         self._is_overruled = False
         #: The executor's next slot, and the first slot whose results have not been passed to ``done``. During a replay
@@ -307,7 +310,7 @@ class Supervisor:
     @property
     def is_idle(self) -> bool:
         """Whether no process runs anything that ``tick`` has to watch."""
-        return self._pending is None and self._snapshots.taken is None and self._is_settled()
+        return self._pending is None and self._snapshots.taken is None and self._is_committed()
 
     def pickling_warnings(self) -> tuple[str, ...]:
         """Return what libraries have warned of while the last snapshot was pickled."""
@@ -318,13 +321,13 @@ class Supervisor:
         for decided in decisions:
             self._log.append(decided.value)
             batch = decode_outline(decided.value)
-            self.copies.chain.add(decided.slot, batch)
+            self._anti_entropy.decided(decided.slot, batch)
             for fault in batch.fault_records:
                 self._obey(fault)
-            if batch.copies and self.fault is not None and self._is_mended(self.fault):
+            if (batch.copies or batch.differences) and self.fault is not None and self._is_repaired(self.fault):
                 self.fault = None
         self._reads += reads
-        self._settle()
+        self._commit_copies()
         if self._pending is None:
             self._advance()
 
@@ -332,9 +335,9 @@ class Supervisor:
         """Replace the state by a snapshot. The next decision passed to ``execute`` must be for the snapshot's slot."""
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
-        self._log, self._fault_records, self.fault, self.differences = [], [], None, ()
-        self.copies.chain, self.copies.next_slot, self._is_overruled = CopyChain(), 0, False
-        self.copies.drop_from(0)
+        self._log, self._fault_records, self.fault = [], [], None
+        self._is_overruled = False
+        self._anti_entropy.restored()
         self._restoring, self._skip, self._base, self.sizes = snapshot, [], snapshot, header(snapshot).sizes
         if is_used:
             self.close()
@@ -379,11 +382,11 @@ class Supervisor:
         if self._warn_at_s is not None and now_s >= self._warn_at_s:
             self._warn_at_s = None
             logger.warning("the executor process has ended or hung, and was replaced; nothing is lost")
-        if self._is_settled():
-            self._unsettled_s = 0.0
+        if self._is_committed():
+            self._uncommitted_s = 0.0
         else:
-            self._unsettled_s += passed_s
-            self._settle()
+            self._uncommitted_s += passed_s
+            self._commit_copies()
             self._advance()
         if self._ahead_bytes:
             self._ahead_s += passed_s
@@ -432,8 +435,8 @@ class Supervisor:
         elif self._may_fork_standby() or (self._may_save() and not self._needs_threads):
             self._fork()
         elif self._may_save():
-            self._pending, self._wants_base = self._snapshots, self._is_settled()
-            self._snapshots.begin(self._executor, self._last_decided_copy(), is_fork=False)
+            self._pending, self._wants_base = self._snapshots, self._is_committed()
+            self._snapshots.begin(self._executor, self._last_committed_copy(), is_fork=False)
         elif self._excess_s < _EXCESS_S and (job := self._next_job()) is not None:
             self._pending = job
             self._executor.send(job)
@@ -456,7 +459,7 @@ class Supervisor:
     def _may_save(self) -> bool:
         if self._snapshots.taken is None:
             return False
-        return self._wants_to_save() and (self._is_settled() or self._unsettled_s >= _SETTLING_S)
+        return self._wants_to_save() and (self._is_committed() or self._uncommitted_s >= _COMMIT_WAIT_S)
 
     def _wants_to_save(self) -> bool:
         snapshots = self._snapshots
@@ -464,38 +467,39 @@ class Supervisor:
 
     def _may_fork_standby(self) -> bool:
         """Return whether to fork a standby. A restored state with differences gets one, since none is better."""
-        return self._needs_standby and not self._has_own_copy() and not (self.differences and self._standby)
+        has_better = self._anti_entropy.differences and self._standby
+        return self._needs_standby and not self._has_own_copy() and not has_better
 
     def _has_to_fork(self) -> bool:
-        """Return whether a standby or a snapshot waits only for the state's copies to be decided."""
-        return (self._needs_standby or self._wants_to_save()) and not self.differences
+        """Return whether a standby or a snapshot waits only for the state's copies to be committed."""
+        return (self._needs_standby or self._wants_to_save()) and not self._anti_entropy.differences
 
     # Copies of states.
 
     def _has_own_copy(self) -> bool:
-        """Return whether the executor's state has a copy that is not decided."""
-        return self._is_overruled or ((own := self.copies.first_own) is not None and own.slot < self._next_slot)
+        """Return whether the executor's state has a copy that is not committed."""
+        return self._is_overruled or ((own := self._copies.first_own) is not None and own.slot < self._next_slot)
 
-    def _is_settled(self) -> bool:
-        return not (self.differences or self._has_own_copy())
+    def _is_committed(self) -> bool:
+        return not (self._anti_entropy.differences or self._has_own_copy())
 
-    def _last_decided_copy(self) -> bytes | None:
+    def _last_committed_copy(self) -> bytes | None:
         """Return ``Save.last_copy`` for a snapshot that begins now."""
-        own, self._unsettled_s = self.copies.first_own, 0.0
-        return None if self._is_settled() else self.copies.last if own is None else own.previous
+        own, self._uncommitted_s = self._copies.first_own, 0.0
+        return None if self._is_committed() else self._copies.last if own is None else own.previous
 
-    def _settle(self) -> None:
+    def _commit_copies(self) -> None:
         """Compare the executor's own copies with the log. Undo one that the log has overruled (Rule R30)."""
-        if self.copies.first_own is None:
+        if self._copies.first_own is None:
             return
-        if (lost := self.copies.settle()) is None:
+        if (lost := self._copies.commit()) is None:
             if self.is_at_end and self._has_own_copy():
-                self.copies.drop_from(0)
+                self._copies.drop_from(0)
             return
         own, decided = lost
         is_last = own.slot + 1 == self._next_slot and type(self._pending) is not Execute
         if is_last and decided and _outline(decided) == _outline(own):
-            self.copies.last, self._is_overruled = own.previous, True
+            self._copies.last, self._is_overruled = own.previous, True
         else:
             self._snapshots.abandon()
             self._roll_back()
@@ -509,11 +513,13 @@ class Supervisor:
             end = self._reported_slot - self._standby_slot
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end = min(end, self.fault.slot - self._standby_slot)
-        if (own := self.copies.first_own) is not None:
-            # A follower waits for the leader's copy. A leader waits for its own only when it has to fork.
-            end = min(end, own.slot + 1 - self._standby_slot) if self._has_to_fork() or not self.leads else end
+        if (own := self._copies.first_own) is not None:
+            # A follower waits for the leader's copy. A leader waits for its own only when it has to fork, and could
+            # otherwise keep making new ones. Large repairs are rare, so there the fork waits, and not the calls.
+            if not self.leads or (self._has_to_fork() and not self._anti_entropy.waits_only_for_large_repair):
+                end = min(end, own.slot + 1 - self._standby_slot)
         elif self._is_overruled and self._has_to_fork():
-            end = first  # The job only takes the leader's copy, since the next slot may unsettle the state again.
+            end = first  # The job only takes the leader's copy, since the next slot may make another copy.
         values, size_bytes = [], 0
         for value in self._log[first : min(end, first + _JOB_SLOTS)]:
             values.append(value)
@@ -521,11 +527,11 @@ class Supervisor:
             if size_bytes >= _JOB_BYTES:
                 break
         self._ahead_bytes += size_bytes
-        may_read = self.fault is None and not self.differences and first + len(values) == len(self._log)
-        reads = self._reads.copy() if may_read else []
+        may_read = self.fault is None and not self._anti_entropy.differences
+        reads = self._reads.copy() if may_read and first + len(values) == len(self._log) else []
         if not (values or reads or self._is_overruled):
             return None
-        plan = self.copies.plan(self._next_slot + len(values))
+        plan = self._copies.plan(self._next_slot + len(values))
         return Execute(values, self._fault_records, reads, self._keeps_garbage, self.slow_log.take_sampled(), plan)
 
     def _receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
@@ -561,8 +567,8 @@ class Supervisor:
             self.slow_log.learn_names(*response.names)
         if applied is not None:
             self._next_slot, self._is_overruled = applied.next_slot, False
-            self.copies.executed(applied)
-            if applied.differences or self.differences:
+            self._copies.executed(applied)
+            if applied.differences or self._anti_entropy.differences:
                 self._note_differences(applied.differences)
             if not is_replay:
                 self._reported_slot = applied.next_slot
@@ -573,18 +579,19 @@ class Supervisor:
         if response.replies:
             for index, (reply, read) in enumerate(zip(response.replies, self._reads, strict=False)):
                 if reply is not None and index in response.held_reads:
-                    self.copies.hold(reply, read)
+                    self._copies.hold(reply, read)
                 else:
                     replies.append(reply or read)
             del self._reads[: len(response.replies)]
         self._done(None if is_replay else applied, replies)
-        self._settle()
+        self._commit_copies()
 
     def _note_differences(self, differences: tuple[FaultRecord, ...]) -> None:
         """Keep the executor's differences. One from before the standby is put at the first slot that can be undone."""
         first = self._standby_slot
         found = tuple(it if it.slot >= first else replace(it, slot=first, entry=BEFORE_ENTRIES) for it in differences)
-        self.differences = self.differences if found == self.differences else found
+        if found != self._anti_entropy.differences:  # ``QuarantineProposer`` takes another instance for a new fault.
+            self._anti_entropy.differences = found
 
     def _forked(self, response: Forked) -> None:
         copy, self._pending, self.is_starting = self._pending, None, False
@@ -596,8 +603,8 @@ class Supervisor:
             return
         copy.pid, self._lacks_threads = response.pid, response.has_threads
         if not self._is_forking_standby:
-            self._wants_base = self._lacks_threads and self._is_settled()
-            self._snapshots.begin(copy, self._last_decided_copy())
+            self._wants_base = self._lacks_threads and self._is_committed()
+            self._snapshots.begin(copy, self._last_committed_copy())
             return
         self._needs_standby, self._ahead_s, self._ahead_bytes = False, 0.0, int(not response.is_trimmed)
         if self._lacks_threads:
@@ -614,8 +621,8 @@ class Supervisor:
             self._standby.kill()
         del self._log[: slot - self._standby_slot]
         self._fault_records = [each for each in self._fault_records if each.slot >= slot]
-        self.copies.chain.drop_below(slot)
-        self._standby_copy = self.copies.last
+        self._copies.chain.drop_below(slot)
+        self._standby_copy = self._copies.last
         self.wants_snapshot = False
         self._standby_slot, self._standby, self._base, self._skip = slot, standby, base, []
 
@@ -625,12 +632,15 @@ class Supervisor:
         """Find the first call that has raised here but not on the leader, and that no copy follows (Rule R24)."""
         for fault in applied.raised if self._standby or self._base else ():
             later = map(decode_outline, islice(self._log, fault.slot - self._standby_slot + 1, None))
-            if has_raised(fault, later) is False and not self._is_mended(fault):
+            if has_raised(fault, later) is False and not self._is_repaired(fault):
                 return fault
         return None
 
-    def _is_mended(self, fault: FaultRecord) -> bool:
-        return is_mended(fault, self.copies.chain.after(self.copies.last, NEVER))
+    def _is_repaired(self, fault: FaultRecord) -> bool:
+        """Return whether the log has, or promises, a copy that replaces what a call has left that has raised here."""
+        chain = self._copies.chain
+        is_promised = may_be_repaired(fault) and chain.promised.get(fault.objects[0], -1) > fault.slot
+        return is_promised or is_repaired(fault, chain.after(self._copies.last, NEVER))
 
     def _died(self) -> None:
         self._deaths += 1
@@ -675,7 +685,7 @@ class Supervisor:
                 return
             self._snapshots.abandon()
             self._roll_back()
-        self.copies.drop_from(record.slot)
+        self._copies.drop_from(record.slot)
         self._reported_slot = min(self._reported_slot, record.slot)
 
     def _roll_back(self) -> None:
@@ -690,8 +700,9 @@ class Supervisor:
         else:
             raise RuntimeError("the executor process and its standby have both died")
         self._next_slot, self._wants_base = self._standby_slot, False
-        self.copies.next_slot, self.copies.last = self._standby_slot, self._standby_copy
-        self._is_overruled, self.differences = False, ()
+        self._copies.next_slot, self._copies.last = self._standby_slot, self._standby_copy
+        self._is_overruled = False
+        self._anti_entropy.differences = ()
 
     def _kill_executor(self) -> None:
         self._executor.kill()

@@ -140,7 +140,7 @@ class Calls(TableEffects):
         self.touched: dict[int, None] = {}
         #: Whether a ``Delete`` has run since the executor has last collected its garbage.
         self.has_deleted = False
-        #: For this slot, if any class is replicated by state: the object of each call that has stopped waiting; and by
+        #: For this slot, if any object may be copied: the object of each call that has stopped waiting; and by
         #: object id, the counter of fencing tokens before each draw, both here and in the leader's copy.
         self.woken: dict[tuple[int, int], int] = {}
         self.tokens: dict[int, list[int]] = {}
@@ -209,7 +209,7 @@ class Calls(TableEffects):
 
     def note_error(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> Answer:
         """Return the answer. If it is an exception, also report it in ``Applied.raised``, for the check of Rule R24."""
-        if answer.outcome is Outcome.RAISED:
+        if answer.outcome is Outcome.RAISED and not self.state.is_known_to_differ(object_id):
             error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
             cause = f"{RAISES_IN_REPLAY}: {error}"
             slot, entry = self.state.next_slot, self.marker.entry
@@ -228,7 +228,7 @@ class Calls(TableEffects):
             record = state.objects.record(object_id)
             if record is None or not may_differ(record, method):
                 return
-            note_run(state, object_id, method)
+            note_run(state, object_id, method, self.marker.entry)
             replies = own_digests(state, state.next_slot, self.applied)
             replies.entries[object_id, method] = self.marker.entry
         if answer is not None and answer.outcome is PLAIN:
@@ -487,7 +487,7 @@ class Calls(TableEffects):
             self.applied.waited_s.append((state.time_ns - waiter.parked_at_ns) / 1e9)
         if state.rounds:  # The object has had this call until now.
             self.touched[waiter.object_id] = None
-        if state.by_state:
+        if state.modes:
             self.woken[session.id, seq] = waiter.object_id
         return state.waiting_keys.pop(session.id, seq)
 
@@ -538,7 +538,7 @@ class Calls(TableEffects):
                 self.state.timers.set(alarm)
             else:
                 self.touched[object_id] = None
-                note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2])
+                note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2], self.marker.entry)
                 # The callback must not seem early to the call that has set the timer.
                 self.tick(object_id, max(0, alarm.primitive._lead_ns - self.lead_ns(object_id)))
                 if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
@@ -624,7 +624,7 @@ class Calls(TableEffects):
     @override
     def note_given(self, object_ids: Iterable[int], method: str) -> None:
         for object_id in object_ids:
-            note_run(self.state, object_id, method)
+            note_run(self.state, object_id, method, self.marker.entry)
 
     @override
     def may_store(self) -> bool:
@@ -683,7 +683,7 @@ class Calls(TableEffects):
 
     @override
     def next_token(self) -> int:
-        if self.state.by_state:
+        if self.state.modes:
             self._note_draw()
         self.state.last_token += 1
         return self.state.last_token
@@ -703,7 +703,7 @@ class Calls(TableEffects):
         with a chance of one in four million. So do two runs of one ensemble that begin three months or more apart.
         """
         state = self.state
-        if state.by_state:
+        if state.modes:
             self._note_draw()
         first = _IDS[(_place_of_ids(state.ensemble) + state.last_token * _IDS_PER_TOKEN) % len(_IDS)]
         state.last_token += count // _IDS_PER_TOKEN + 1

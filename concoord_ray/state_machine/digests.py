@@ -2,7 +2,8 @@
 
 Code of a user's class may do different things on different replicas. So its object is due for a comparison soon after
 that code has run, and the leader then proposes a slot with ``Batch.compares``. Each comparison earns a pause in
-proportion to its work. The first call of each method is compared at once, so that a difference is blamed on it alone.
+proportion to its work. It reads only a sample of a large object. An object whose answer has differed is **examined**:
+all of it is compared (``Batch.examines``).
 
 Every ``digest_interval_slots`` a sample of all objects is compared too. That covers the shipped classes, and other
 parts of a large state.
@@ -16,12 +17,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
+from functools import partial
 from itertools import islice
 from typing import Any
 
-from msgspec.structs import replace
-
-from concoord_ray.pickling.comparing import Sampler
+from concoord_ray.pickling.comparing import WHOLE, Sampler, WholeHasher
+from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import (
     PLAIN_TYPES,
     Batch,
@@ -30,9 +31,11 @@ from concoord_ray.protocol.commands import (
     SlotDigests,
 )
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.executor_results import Applied, Divergence
+from concoord_ray.protocol.state_copies import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS, Mode
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 from concoord_ray.state_machine.tables.user_code import Parts
 
@@ -46,8 +49,6 @@ _MANY_OBJECTS = 512
 #: The objects that were called share the first of these budgets, in values, and each gets the second at least.
 _SHARED_BUDGET = 2000
 _LEAST_BUDGET = 32
-#: The budget for each object in ``Batch.examines``.
-_CLOSE_BUDGET = 50_000
 #: A sample of all objects covers at most this many of them, and this many values in each.
 _SAMPLED_OBJECTS = 64
 _SAMPLED_BUDGET = 250
@@ -55,7 +56,9 @@ _SAMPLED_BUDGET = 250
 _VARIABLE_BUDGET, _NEWEST_ITEMS = (16, 2000), (4, 32)
 _MOST_VARIABLES = 256
 _BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
-_OTHER_STATE = "has left another state than on the leader"
+_OTHER_STATE = "differs from the leader's"
+#: The status names at most this many objects in its warnings, and as many in its notes.
+_MOST_NOTES = 10
 
 
 def may_differ(record: Record, method: str) -> bool:
@@ -66,29 +69,37 @@ def may_differ(record: Record, method: str) -> bool:
     return len(group.codes) > 1 and not all(code.is_shipped for code in group.codes)
 
 
-def note_run(state: ReplicatedState, object_id: int, method: str) -> None:
+def note_run(state: ReplicatedState, object_id: int, method: str, entry: int) -> None:
     """Record that code of an object has run. If that may differ, the object becomes due for a copy or a comparison."""
     record = state.objects.record(object_id)
     if record is None or not may_differ(record, method):
         return
-    if state.by_state and any(each.covers(method) for each in state.by_state_of(record.group).values()):
-        state.copied.setdefault(object_id, set()).add(method)
+    if state.modes and _needs_copy(state, record, method):
+        state.copied.setdefault(object_id, (entry, method))
         _make_due(state, -object_id)
-    elif method not in state.ran.get(object_id, ()):
-        _make_due(state, object_id)[method] = None
-        if method not in (stored := record.code.stored).tried:
-            record.code.stored = replace(stored, tried=(*stored.tried, method))
-            state.first_runs.append(object_id)
+    elif object_id not in state.uncompared:
+        _make_due(state, object_id)
 
 
-def _make_due(state: ReplicatedState, key: int) -> dict[str, None]:
-    """Have an object or its variables compared soon. Return the methods that have run since the last comparison."""
-    methods = state.ran.setdefault(key, {})
+def _needs_copy(state: ReplicatedState, record: Record, method: str) -> bool:
+    """Return whether a method may have run code of an object that is replicated by state."""
+    object_id = record.info.object_id
+    if state.modes.get(object_id) in BY_STATE:
+        return True
+    # A Counter does not reach the object that once had it as an argument, except through that object's guards.
+    if record.code.is_shipped and method not in _CALLING_BACK and not state.objects.may_be_ready(object_id):
+        return False
+    return not BY_STATE.isdisjoint(state.modes_in(record.group))
+
+
+def _make_due(state: ReplicatedState, key: int) -> None:
+    """Have an object or its variables compared soon."""
+    state.uncompared[key] = None
     if state.compare_at_ns is None:
-        state.uncompared_slot, state.compare_at_ns = state.next_slot, state.paused_until_ns
-    elif len(state.ran) >= _MANY_OBJECTS:
+        state.uncompared_slot = state.next_slot
+        state.compare_at_ns = state.paused_until_ns
+    elif len(state.uncompared) >= _MANY_OBJECTS:
         state.compare_at_ns = min(state.compare_at_ns, state.time_ns)
-    return methods
 
 
 def own_digests(state: ReplicatedState, slot: int, applied: Applied) -> OwnDigests:
@@ -102,12 +113,14 @@ def own_digests(state: ReplicatedState, slot: int, applied: Applied) -> OwnDiges
 def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:
     """Digest the objects that are due after a slot; with ``samples_all``, a sample of all other objects too."""
     slot, objects, is_regular = state.next_slot - 1, state.objects, samples_all or batch.compares
-    due = list(state.ran if is_regular else state.first_runs)
+    due = list(state.uncompared) if is_regular else []
     sampled = objects.instances(slot, _SAMPLED_OBJECTS) if samples_all else []
     budgets = {info.object_id: _SAMPLED_BUDGET for info, _ in sampled}
     budgets |= {each: max(_SHARED_BUDGET // len(due), budgets.get(each, _LEAST_BUDGET)) for each in due}
-    budgets |= dict.fromkeys(batch.examines, _CLOSE_BUDGET)
-    ran = {each: tuple(state.ran.pop(each, ())) for each in budgets}
+    budgets |= dict.fromkeys(batch.examines, WHOLE)
+    for key in budgets:
+        state.uncompared.pop(key, None)
+    names: dict[int, tuple[str, ...]] = {}
     with_codes = {record.group.codes: abs(each) for each in due if (record := objects.usable(abs(each)))}
     with_variables = {*with_codes.values(), *batch.examines}
     sampler, states, values = Sampler(slot), {}, 0
@@ -115,17 +128,20 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     for record in filter(None, map(objects.usable, compared)):
         mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
         is_examined, work = object_id in batch.examines, 0
-        if object_id in budgets:
+        if is_examined:
+            hasher = WholeHasher(slot, partial(mark, object_id, "__getstate__", FaultKind.PICKLING))
+            states[object_id] = WHOLE, hasher.digest(record.instance, WHOLE)
+        elif object_id in budgets:
             states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
             work = len(sampler.tokens)
         if object_id in with_variables:
             (variables, searched), budget = _variables_of(record, is_examined), _VARIABLE_BUDGET[is_examined]
             for name, item, value in variables:
                 key = -int.from_bytes(sampler.digest((object_id, name, item), _SHARED_BUDGET)[:7], "big")
-                states[key], ran[key] = (budget, sampler.digest_of_state(value, budget)), (name.partition("/")[0],)
+                states[key] = budget, sampler.digest_of_state(value, budget)
+                names[key] = (name.partition("/")[0],)
                 work += len(sampler.tokens)
             work += searched
-        applied.examined_s += is_examined * work * _PAUSE_NS_PER_VALUE / 1e9
         values += 0 if is_examined else work
     if is_regular:
         pause_ns = min(max(values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
@@ -136,8 +152,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     if states:
         own = own_digests(state, slot, applied)
         own.digests.states.update(states)
-        own.ran = ran
-    state.first_runs = []
+        own.names = names
 
 
 def _variables_of(record: Record, is_examined: bool) -> tuple[list[tuple[str, Any, Any]], int]:
@@ -170,36 +185,65 @@ def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None
         return
     for fault in own.other_replies(logged, state.objects) if own.digests.by_object != logged.by_object else ():
         state.other_replies.setdefault(fault.objects[0], fault)
-        applied.other_replies += fault.objects
+        if state.is_known_to_differ(fault.objects[0]):  # An examination would take longer than the repair.
+            note_difference(state, fault.objects[0], logged.slot)
+        elif fault.objects[0] not in state.other_states:
+            applied.other_replies += fault.objects
     for object_id, (budget, digest) in own.digests.states.items():
         theirs = logged.states.get(object_id)
         if theirs is None or theirs[0] != budget:
             continue
         if theirs[1] == digest:
-            if object_id not in state.other_states:
+            if object_id not in state.other_states and object_id not in state.unrepaired:
                 state.other_replies.pop(object_id, None)
         elif object_id > 0:
-            note_difference(state, object_id, logged.slot, own.ran[object_id])
+            note_difference(state, object_id, logged.slot)
         else:
             applied.rest_differs_at = logged.slot + 1
-            applied.other_variables += own.ran.get(object_id, ())
+            applied.other_variables += own.names.get(object_id, ())
 
 
-def note_difference(state: ReplicatedState, object_id: int, slot: int, ran: Collection[str] = ()) -> None:
-    """Record that an object's state is not the leader's, since ``slot`` or earlier, and the methods that have run."""
-    fault = FaultRecord((object_id,), ", ".join(ran), _OTHER_STATE, slot, kind=FaultKind.STATE)
-    state.other_states.setdefault(object_id, fault)
+def note_difference(state: ReplicatedState, object_id: int, slot: int) -> None:
+    """Record that an object's state is not the leader's, since ``slot`` or earlier, unless that is known."""
+    record = state.objects.usable(object_id)
+    if record is None or object_id in state.other_states or object_id in state.unrepaired:
+        return
+    size_bytes = state.objects.rough_size(record, REPAIR_SLOT_BYTES)
+    if state.modes.get(object_id) is Mode.DRIFTING:  # Its last copy was large, perhaps by what waits in it.
+        size_bytes = max(size_bytes, SMALL_COPY_BYTES + 1)
+    fault = FaultRecord((object_id,), "the state", _OTHER_STATE, slot, kind=FaultKind.STATE, size_bytes=size_bytes)
+    state.other_states[object_id] = fault
 
 
 def differences(state: ReplicatedState) -> tuple[FaultRecord, ...]:
     """Return a fault of the kind ``STATE`` for each object whose state differs, the earliest first.
 
-    An object that has also replied otherwise contradicts its callers, and has one of the kind ``REPLY`` too.
+    An object that has also replied otherwise contradicts its callers, and has one of the kind ``REPLY`` too (Rule R27).
+    A large object that has differed before has none: it gets a warning instead of a quarantine.
     """
-    for gone in [each for each in state.other_states if state.objects.usable(each) is None]:
-        state.forget_differences(gone)
+    for object_id, fault in list(state.other_states.items()):
+        if state.objects.usable(object_id) is None:
+            state.forget_differences(object_id)
+        elif fault.size_bytes > SMALL_COPY_BYTES and state.modes.get(object_id) in (Mode.DIFFERED_ONCE, Mode.DRIFTING):
+            state.other_replies.pop(object_id, None)
     found = [*state.other_states.values(), *filter(None, map(state.other_replies.get, state.other_states))]
-    return tuple(sorted(found, key=lambda each: each.slot))
+    return tuple(sorted(found, key=lambda fault: fault.slot))
+
+
+def notes(state: ReplicatedState) -> tuple[Divergence, ...]:
+    """Return the status's warnings of objects that are known to differ, and its notes on those that were switched."""
+    drifting = [object_id for object_id in state.modes if state.is_known_to_differ(object_id)]
+    switched = [object_id for object_id, mode in state.modes.items() if mode is Mode.SWITCHED]
+    found = []
+    for object_ids in (drifting, switched):
+        infos = filter(None, map(state.objects.info, object_ids[:_MOST_NOTES]))
+        found += [(named(info), state.modes[info.object_id]) for info in infos]
+        if len(object_ids) > _MOST_NOTES:
+            found.append(("At least one more object", state.modes[object_ids[-1]]))
+    return tuple(
+        Divergence(state.next_slot, name, f"{name} {EXPLANATIONS[mode]}", is_warning=mode not in BY_STATE)
+        for name, mode in found
+    )
 
 
 def leave_out(own: OwnDigests, object_ids: Collection[int]) -> None:

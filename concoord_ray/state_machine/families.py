@@ -28,6 +28,7 @@ from concoord_ray.state_machine.lifecycle import Lifecycle
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import refuse
+from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.state_machine.tables.sessions import Answer, Session
 
 
@@ -74,7 +75,9 @@ class Families:
             method = f"{family.info.class_name}.__init__"
             mark(object_id, method, FaultKind.CONSTRUCTOR)
             answer = self._lifecycle.after_constructor(session, context, objects.create_keyed(context, family, key[1]))
-            note_run(calls.state, object_id, "__init__")
+            if answer is None and calls.state.modes.get(family.info.object_id) is Mode.DECLARED:
+                calls.state.modes[object_id] = Mode.DECLARED
+            note_run(calls.state, object_id, "__init__", calls.marker.entry)
             calls.tick(object_id)
             if answer is not None:
                 calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)

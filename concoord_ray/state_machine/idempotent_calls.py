@@ -154,7 +154,8 @@ class IdempotentCalls:
         objects = self._calls.state.objects
         context = CallContext(ReadOnlyEffects(self._calls), session.id, seq, command.owner, command.object_id)
         result = objects.call(context, command)
-        note_run(self._calls.state, command.object_id, command.method)
+        if type(result) is not Answer or result.outcome is not Outcome.REFUSED:
+            note_run(self._calls.state, command.object_id, command.method, self._calls.marker.entry)
         return result if type(result) is Answer else objects.result(command.object_id, result)
 
     def _execute(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:

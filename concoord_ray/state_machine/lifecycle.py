@@ -41,11 +41,12 @@ from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.digests import note_run
+from concoord_ray.state_machine.digests import note_run, notes
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.quarantine_modes import is_suspended
 from concoord_ray.state_machine.tables.groups import Record, object_id_of
 from concoord_ray.state_machine.tables.object_table import no_such_id, raised, refuse, value
+from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.state_machine.tables.sessions import Answer, Session
 from concoord_ray.state_machine.tables.upgrade import is_needed
 
@@ -75,7 +76,10 @@ class Lifecycle:
         answer = self._create(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
         state.objects.next_id = object_id + 1
-        note_run(state, object_id, "__init__")
+        if command.by_state and answer.outcome is Outcome.VALUE:
+            existing = state.objects.find(command.name or "")
+            self._declare(state.objects.with_keyed(object_id if existing is None else existing.object_id), command)
+        note_run(state, object_id, "__init__", self._calls.marker.entry)
         return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
 
     def construct(self, session: Session, seq: int, command: Construct) -> Answer:
@@ -92,7 +96,7 @@ class Lifecycle:
             return self._calls.note_error(command.object_id, "__init__", answer)
         waiters = self._waiters_in((command.object_id,))
         unused_id = state.objects.replace_by_last(command.object_id)
-        note_run(state, command.object_id, "__init__")
+        note_run(state, command.object_id, "__init__", self._calls.marker.entry)
         state.keepers.forget((unused_id,))
         self._fail_waiters(waiters, "The object was constructed again while this call waited in it.")
         self._collect((unused_id,))
@@ -110,16 +114,36 @@ class Lifecycle:
         records = self._calls.state.objects.with_keyed(command.object_id)
         if not records:
             return no_such_id(command.object_id)
+        needed = [record for record in records if is_needed(record, command)]
         # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
         with MARKER.blaming(records[0].info.family):
-            error = self._quarantines.upgrade([each for each in records if is_needed(each, command)], command)
+            error = self._quarantines.upgrade(needed, command)
         if error is not None:
             return self._calls.note_error(command.object_id, THE_UPGRADE, error)
-        for each in records if command.about.class_id in self._calls.state.by_state else records[:_COMPARED_KEYS]:
-            note_run(self._calls.state, each.info.object_id, "migrate")
+        self._forget_modes(record.info.object_id for record in needed)
+        self._declare(self._calls.state.objects.with_keyed(command.object_id), command)
+        for record in records if command.by_state else records[:_COMPARED_KEYS]:
+            note_run(self._calls.state, record.info.object_id, "migrate", self._calls.marker.entry)
         answer = value(self._calls.state.objects.info(command.object_id))
         self.drop_as_new(each.info.object_id for each in records)
         return answer
+
+    def _declare(self, records: Iterable[Record], command: Create | Upgrade) -> None:
+        """Let those objects that have the command's class follow its ``replicate=``, even if only that has changed."""
+        state = self._calls.state
+        object_ids = [record.info.object_id for record in records if _has_class(record, command)]
+        if command.by_state:
+            self._forget_modes(object_id for object_id in object_ids if state.modes.get(object_id) is not Mode.DECLARED)
+            state.modes.update(dict.fromkeys(object_ids, Mode.DECLARED))
+        else:
+            self._forget_modes(object_id for object_id in object_ids if state.modes.get(object_id) is Mode.DECLARED)
+
+    def _forget_modes(self, object_ids: Iterable[int]) -> None:
+        """Forget how these objects are replicated, and update the status if it has named one of them."""
+        state = self._calls.state
+        former = {state.modes.pop(object_id, None) for object_id in object_ids}
+        if former - {None, Mode.DECLARED}:
+            self._calls.applied.notes = notes(state)
 
     def reinstate(self, command: Reinstate) -> Answer:
         """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
@@ -140,6 +164,11 @@ class Lifecycle:
                 group.frozen.shift = Clocks(state.time_ns - time_ns, self._calls.expiry_time_ns - expiry_time_ns)
             state.objects.add_group(group)
         state.note_holders(groups)
+        new_ids = {former: new for group in groups if group.frozen for former, new in group.frozen.new_ids.items()}
+        for former_id in command.modes.keys() & new_ids.keys():
+            if command.modes[former_id] in tuple(Mode):
+                state.modes[new_ids[former_id]] = Mode(command.modes[former_id])
+        self._calls.applied.notes = notes(state)
         copy, (family_name, key_text) = by_name[command.name], split_name(command.name)
         if (family := state.objects.find(family_name)) is not None and family.is_family and not copy.info.is_family:
             copy.info = replace(copy.info, family=family.object_id, key_text=key_text)
@@ -322,6 +351,7 @@ class Lifecycle:
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
                 self._forget_key(record.info)
                 objects.delete(object_id)
+                self._forget_modes((object_id,))
 
     def expire(self, object_ids: Collection[int]) -> None:
         """Delete idle objects of keys, and the nameless objects that only they referred to."""
@@ -383,6 +413,7 @@ class Lifecycle:
             self._quarantines.tidy()
             state.keepers.forget(deleted)
             state.keys.forget(deleted)
+            self._forget_modes(deleted)
             self._fail_waiters(waiters, "The object was deleted while this call waited in it.")
             self._calls.drop_alarms_of_deleted(len(deleted))
 
@@ -408,3 +439,7 @@ class Lifecycle:
         calls.withdraw(waiters)
         for waiter in waiters:
             calls.keep(calls.state.sessions[waiter.session], waiter.seq, gone)
+
+
+def _has_class(record: Record, command: Create | Upgrade) -> bool:
+    return record.info.about.class_id == command.about.class_id

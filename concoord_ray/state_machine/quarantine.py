@@ -46,7 +46,7 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     encode_message,
     has_raised,
-    is_mended,
+    is_repaired,
 )
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER, mark
@@ -391,7 +391,7 @@ class Quarantines:
         self._catch_up(object_id, None)
         self._thaw(object_id, component := self._component(object_id))
         for each in component:  # Each replica has replayed the kept calls by itself.
-            note_run(self._calls.state, each, "resume")
+            note_run(self._calls.state, each, "resume", self._calls.marker.entry)
         return value(None)
 
     def upgrade(self, records: Sequence[Record], command: Upgrade) -> Answer | None:
@@ -614,7 +614,7 @@ class _IncidentReplay:
         applied = self._temporary.take_applied()
         for fault in applied.raised:
             is_unexpected = self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False
-            if is_unexpected and not is_mended(fault, plan.copies if plan else ()):
+            if is_unexpected and not is_repaired(fault, plan.copies if plan else ()):
                 raise CannotExecute(fault)
         self._remaining.popleft()
 

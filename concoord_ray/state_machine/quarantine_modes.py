@@ -25,6 +25,7 @@ from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Frozen, Group, KeptRelease, Record, Suspension, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey
 from concoord_ray.state_machine.tables.object_table import value
+from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.state_machine.tables.sessions import Answer
 
 #: The maximum length of ``Frozen.releases``. Further releases are refused, like any other call of a frozen group.
@@ -206,5 +207,8 @@ def adopt(calls: Calls, source: Calls, object_id: int) -> None:
     theirs.frozen.releases += sorted(releases, key=lambda each: each.slot)
     group = snapshot.copy_of(theirs, source.state.objects, source)
     objects.replace_group(group)
+    for member in group.objects:  # A kept call may have created it, or changed its class.
+        if source.state.modes.get(member) is Mode.DECLARED:
+            calls.state.modes[member] = Mode.DECLARED
     calls.state.keys = calls.state.keys.with_keys_of(group.objects, source.state.keys)
     calls.state.note_holders([group])

@@ -26,6 +26,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.holders_and_waiters import in_use, page_in_use, uses, wait_graph
 from concoord_ray.state_machine.tables.object_table import no_such, no_such_id, refuse, value
+from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS
 from concoord_ray.state_machine.tables.sessions import Answer
 
 
@@ -78,7 +79,8 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
     def copies_of(group: Group) -> str:
-        return " ".join(str(each) for each in state.by_state_of(group).values() if each.is_active)
+        by_state = sorted(state.modes_in(group) & BY_STATE)
+        return f"It {EXPLANATIONS[by_state[-1]]}" if by_state else ""
 
     return state.objects.describe(command, state.sessions.values(), copies_of)
 

@@ -22,12 +22,12 @@ from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import Batch, FaultRecord, HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Waiter
-from concoord_ray.state_machine.tables.by_state import ByState
 from concoord_ray.state_machine.tables.deadlines import Deadlines
 from concoord_ray.state_machine.tables.families import Rounds
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Stub
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 from concoord_ray.state_machine.tables.sessions import Answer, EndedSessions, Keeper, Keepers, RevocableGrant, Session
 
@@ -93,9 +93,9 @@ class _PlainState(msgspec.Struct, kw_only=True):
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
-    #: The methods of users' classes that have run since they were last compared, by object id, and when to compare.
-    #: A negative id stands for the variables of that object's code.
-    ran: dict[int, dict[str, None]] = {}
+    #: The objects in which user code has run since they were last compared, and when to compare them. A negative id
+    #: stands for the variables of that object's code.
+    uncompared: dict[int, None] = {}
     compare_at_ns: int | None = None
     #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
     kept_until_ns: dict[str, int] = {}
@@ -112,15 +112,20 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: The first slot that waits for that comparison, and the end of the pause after the last one.
     uncompared_slot: int = 0
     paused_until_ns: int = 0
-    #: The classes that are replicated by state, by the id of their ``Code``; and the checksum of the last copy.
-    by_state: dict[bytes, ByState] = {}
+    #: The objects that are replicated by state, or have differed between replicas.
+    modes: dict[int, Mode] = {}
+    #: The objects that the log knows to differ, and that wait for a repair; the oldest first, each with its size.
+    unrepaired: dict[int, int] = {}
+    #: The ensemble time until which timers that have caused large copies are postponed (Rule R31).
+    timers_paused_until_ns: int = 0
+    #: The checksum of the last copy.
     last_copy: bytes = b""
 
     # These are about one replica's execution, and go wherever a snapshot of it goes (``state_machine.digests``).
     #: By slot, the digests that the leader has yet to log.
     unchecked: dict[int, OwnDigests] = {}
     #: By object id: its first reply that has differed from the leader's since their states last agreed; and the first
-    #: difference of its state that is not mended.
+    #: difference of its state that the log does not know of.
     other_replies: dict[int, FaultRecord] = {}
     other_states: dict[int, FaultRecord] = {}
 
@@ -141,6 +146,14 @@ class _StoredSession(msgspec.Struct, array_like=True):
     shows_output: bool = False
 
 
+class _FormerByState(msgspec.Struct, array_like=True):
+    class_name: str
+    slot: int
+    reason: str
+    #: "*" is among them if the class has ``replicate="state"``. Otherwise that release has guessed.
+    methods: dict[str, None] = {}
+
+
 class StoredState(_PlainState, kw_only=True):
     """The state without its objects, as a snapshot stores it. The defaults are the state of a new ensemble."""
 
@@ -157,6 +170,8 @@ class StoredState(_PlainState, kw_only=True):
     #: The idempotency keys, the oldest first.
     keys: list[UsedKey] = []
     waiting_keys: list[WaitingKey] = []
+    #: Only in a snapshot of release 0.4.0: the classes that it has replicated by state, by the id of their ``Code``.
+    by_state: dict[bytes, _FormerByState] = {}
 
 
 class ReplicatedState(_PlainState, kw_only=True):
@@ -188,10 +203,8 @@ class ReplicatedState(_PlainState, kw_only=True):
     unreadable: dict[int, str]
 
     # For the present slot.
-    #: The objects that need a copy, each with its methods that have run; and those whose method has run for the first
-    #: time in its class.
-    copied: dict[int, set[str]] = {}
-    first_runs: list[int] = []
+    #: The objects that need a copy, each with the index of the first entry that has run it, and that method.
+    copied: dict[int, tuple[int, str]] = {}
 
     @property
     def inbound(self) -> InboundReferences:
@@ -228,12 +241,16 @@ class ReplicatedState(_PlainState, kw_only=True):
             self.n_parked_in.pop(waiter.object_id)
         return waiter
 
-    def by_state_of(self, group: Group) -> dict[bytes, ByState]:
-        """Return the entries of ``by_state`` for a group's classes. Any method in the group may call any of them."""
-        return {code.id: self.by_state[code.id] for code in group.codes if code.id in self.by_state}
+    def modes_in(self, group: Group) -> set[Mode]:
+        """Return the modes of a group's objects. Any method in the group may call any of them."""
+        return {self.modes[object_id] for object_id in self.modes.keys() & group.objects.keys()}
+
+    def is_known_to_differ(self, object_id: int) -> bool:
+        """Return whether the status warns of an object, so that its differences are no faults."""
+        return object_id in self.unrepaired or self.modes.get(object_id) is Mode.DRIFTING
 
     def forget_differences(self, object_id: int) -> None:
-        """Forget how an object has differed from the leader's, because it is mended, quarantined or deleted."""
+        """Forget how an object has differed from the leader's, because it is repaired, quarantined or deleted."""
         self.other_replies.pop(object_id, None)
         self.other_states.pop(object_id, None)
 
@@ -313,6 +330,10 @@ class ReplicatedState(_PlainState, kw_only=True):
             unreadable={},
         )
         state.note_holders(objects.groups())
+        declared = {code_id for code_id, former in stored.by_state.items() if "*" in former.methods}
+        if declared:
+            records = (record for group in objects.groups() for record in group.objects.values())
+            state.modes = {record.info.object_id: Mode.DECLARED for record in records if record.code.id in declared}
         return state
 
 

@@ -18,34 +18,33 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
-from itertools import chain
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from concoord_ray.pickling.state import without_collections
 from concoord_ray.pickling.values import plain_arguments
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
+    BEFORE_ENTRIES,
     PLAIN,
     Batch,
     Call,
     Command,
-    Create,
     FaultKind,
     FaultRecord,
-    MethodFlag,
+    Resume,
     StateCopy,
     Upgrade,
     encode_message,
 )
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.executor_results import Divergence
 from concoord_ray.protocol.intervals import Ranges
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.protocol.state_copies import LARGE_COPY_BYTES, CopyPlan, pause_after_s
+from concoord_ray.protocol.state_copies import MAX_COPY_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import identity, summary_of
@@ -54,15 +53,21 @@ from concoord_ray.state_machine import digests, snapshot
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state import ReplicatedState, TargetKey
-from concoord_ray.state_machine.tables.by_state import ALL_METHODS, ByState
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
-from concoord_ray.state_machine.tables.groups import Frozen, Group, Record, object_id_of
+from concoord_ray.state_machine.tables.groups import Frozen, Group, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
+from concoord_ray.state_machine.tables.replication_modes import Mode, after_copy, after_difference
 from concoord_ray.state_machine.tables.sessions import Answer
 
-#: A copy that mends a difference has the idempotency keys of so long a time, and the answers up to this size.
-_MENDED_KEYS_NS = 5_000_000_000
-_MENDED_ANSWER_BYTES = 64 << 10
+#: A copy that repairs a difference has the idempotency keys of so long a time, and the answers up to this size.
+_REPAIRED_KEYS_NS = 5_000_000_000
+_REPAIRED_ANSWER_BYTES = 64 << 10
+#: The timers of all large objects together cause copies at this rate, which takes about a tenth of the time at worst.
+_TIMERS_BYTES_PER_S = 1 << 20
+_TOO_LARGE = (
+    'leaves a state of {:,} bytes, and replicate="state" allows at most {:,}. Keep less in the object, as by a family '
+    "with a key for each part, or upgrade it to a class without that option"
+)
 
 
 class _CopiedGroup(msgspec.Struct, array_like=True):
@@ -72,6 +77,8 @@ class _CopiedGroup(msgspec.Struct, array_like=True):
     code_ids: list[bytes]
     data: bytes
     results: bytes
+    #: The ensemble time before which none of the group's timers may fire.
+    timers_from_ns: int = 0
 
     @property
     def size_bytes(self) -> int:
@@ -97,7 +104,8 @@ class _CopiedState(msgspec.Struct, array_like=True):
     keys: list[UsedKey]
     last_token: int
     group_leads_ns: dict[int, int]
-    by_state: dict[bytes, ByState]
+    modes: dict[int, Mode]
+    timers_paused_until_ns: int
 
 
 _decode = msgspec.msgpack.Decoder(_CopiedState).decode
@@ -108,22 +116,6 @@ class StateCopies:
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
-
-    def declare(self, command: Create | Upgrade) -> None:
-        """Replicate the class of a command by state from the start, if it asks for that or is suspected."""
-        state, class_id = self._calls.state, command.about.class_id
-        known = state.by_state.get(class_id)
-        if command.by_state and (known is None or ALL_METHODS not in known.methods):
-            reason = 'it has replicate="state"'
-            state.by_state[class_id] = ByState(command.class_name, state.next_slot, reason, {ALL_METHODS: None}, True)
-        elif command.suspicion and known is None:
-            state.by_state[class_id] = ByState(command.class_name, state.next_slot, command.suspicion, {}, True)
-
-    def notes(self) -> tuple[Divergence, ...]:
-        """Return a note for each class that has objects, and is replicated by state."""
-        state = self._calls.state
-        in_use = filter(None, map(state.by_state.get, state.objects.library.codes))
-        return tuple(Divergence(each.slot, each.class_name, str(each)) for each in in_use if each.is_active)
 
     def catch_up(self, plan: CopyPlan) -> None:
         """Take the copies of slots that are executed already. Of an older slot, it is too late for that."""
@@ -137,12 +129,29 @@ class StateCopies:
                 for object_id in copy.objects:
                     digests.note_difference(state, object_id, copy.slot)
 
-    def begin_slot(self, plan: CopyPlan | None) -> None:
-        """Forget what was noted for the last slot's copy, and look up the tokens in the next one's."""
+    def begin_slot(self, batch: Batch, plan: CopyPlan | None) -> None:
+        """Forget the notes for the last slot's copy, look up the tokens in this one's, and count differences."""
         calls = self._calls
-        calls.state.copied, calls.woken, calls.tokens = {}, {}, {}
+        calls.state.copied = {}
+        calls.woken = {}
+        calls.tokens = {}
         copy = plan.copies[0] if plan is not None and plan.copies else None
         calls.logged_tokens = copy.tokens if copy is not None and copy.slot == calls.state.next_slot else {}
+        if batch.differences:
+            self._count_differences(batch)
+
+    def _count_differences(self, batch: Batch) -> None:
+        """Change the modes of the objects that have differed, and queue those that this slot does not repair."""
+        state = self._calls.state
+        for fault in batch.differences:
+            (object_id,) = fault.objects
+            if object_id in state.unrepaired or state.objects.record(object_id) is None:
+                continue
+            state.modes[object_id] = after_difference(state.modes.get(object_id))
+            if object_id not in batch.repairs:
+                state.unrepaired[object_id] = fault.size_bytes
+                state.other_states.pop(object_id, None)  # Snapshots and failovers cannot wait for its turn.
+        self._calls.applied.notes = digests.notes(state)
 
     def end_slot(self, batch: Batch, plan: CopyPlan, first_reply: int) -> None:
         """Take or make the copy of the slot that was just executed, and hold back the replies that depend on one.
@@ -152,18 +161,16 @@ class StateCopies:
         calls = self._calls
         state, applied, slot = calls.state, calls.applied, calls.state.next_slot - 1
         copy = plan.copies[0] if plan.copies and plan.copies[0].slot == slot else None
-        for fault in batch.mends:
-            self._switch(fault)
         if slot < plan.complete_below or copy is not None:
             for object_id in state.copied.keys() - (copy.objects if copy else ()):
                 digests.note_difference(state, object_id, slot)  # The leader has run other code.
             copied = set(copy.objects if copy else ())
-        elif copied := self._with_groups(state.copied):
-            plan.unsettled |= copied
-        if plan.unsettled:  # Fencing tokens depend on how many an unsettled object has drawn.
-            plan.unsettled = self._with_groups([*plan.unsettled, *calls.tokens])
-            applied.unsettled = tuple(plan.unsettled)
-        if not (dependent := plan.unsettled | copied):
+        elif copied := self._with_groups([*state.copied, *batch.repairs]):
+            plan.uncommitted |= copied
+        if plan.uncommitted:  # Fencing tokens depend on how many an uncommitted object has drawn.
+            plan.uncommitted = self._with_groups([*plan.uncommitted, *calls.tokens])
+            applied.uncommitted = tuple(plan.uncommitted)
+        if not (dependent := plan.uncommitted | copied):
             return
         applied.raised = [each for each in applied.raised if each.slot < slot or each.objects[0] not in copied]
         if copied or slot in state.unchecked:
@@ -172,25 +179,11 @@ class StateCopies:
         if copy is not None:
             state.last_copy, replies = plan.copies.pop(0).checksum, self._take(copy)
         elif copied:
-            applied.copy = self._make(tuple(sorted(copied)), replies, is_mend=bool(batch.mends))
-        if plan.unsettled:
+            applied.copy = self._make(batch, tuple(sorted(copied)), replies)
+        if plan.uncommitted:
             applied.held += tuple(replies)
         else:
             applied.replies += replies
-
-    def _switch(self, fault: FaultRecord) -> None:
-        """Have an object that differs copied now, and from now on after the methods that are blamed for it."""
-        state, (object_id,) = self._calls.state, fault.objects
-        state.copied.setdefault(object_id, set())
-        methods = fault.method.split(", ")
-        record = _blamed(state.objects.record(object_id), methods)
-        if record is not None and fault.method and not record.code.is_shipped:
-            name, flags = record.info.class_name, record.info.methods
-            by_state = state.by_state.setdefault(record.code.id, ByState(name, state.next_slot, ""))
-            by_state.methods |= dict.fromkeys(methods)
-            by_state.reason = f"the replicas have had different states after {name}.{' or '.join(by_state.methods)}"
-            if reads := [each for each in flags if flags[each] & MethodFlag.READONLY]:
-                by_state.reason += f" (or a @readonly method changes the object, such as {name}.{reads[0]})"
 
     def _with_groups(self, object_ids: Iterable[int]) -> set[int]:
         """Return these ids, and those of the other objects in their groups."""
@@ -201,21 +194,21 @@ class StateCopies:
         groups = dict.fromkeys(filter(None, map(self._calls.state.objects.group, object_ids)))
         return [group for group in groups if group.frozen is None and group.data is None]
 
-    def is_independent(self, command: Command | None, unsettled: Collection[int]) -> bool:
-        """Return whether the answer to a command is known not to depend on the ``unsettled`` objects."""
+    def is_independent(self, command: Command | None, uncommitted: Collection[int]) -> bool:
+        """Return whether the answer to a command is known not to depend on the ``uncommitted`` objects."""
         objects = self._calls.state.objects
         if type(command) is not Call or (record := objects.record(objects.target_of(command))) is None:
             return False
         # The objects among the arguments of a read do not join its group.
         may_look_around = objects.is_readonly(record.info.object_id, command.method) and command.args
-        is_unsettled = not record.group.objects.keys().isdisjoint(unsettled)
-        return not is_unsettled and not (may_look_around and plain_arguments(command.args) is None)
+        is_uncommitted = not record.group.objects.keys().isdisjoint(uncommitted)
+        return not is_uncommitted and not (may_look_around and plain_arguments(command.args) is None)
 
-    def _remove_dependent(self, batch: Batch, unsettled: set[int], first_reply: int) -> list[Reply]:
-        """Remove and return those of the slot's replies that may depend on the ``unsettled`` objects."""
+    def _remove_dependent(self, batch: Batch, uncommitted: set[int], first_reply: int) -> list[Reply]:
+        """Remove and return those of the slot's replies that may depend on the ``uncommitted`` objects."""
         calls = self._calls
-        free = {call for call, object_id in calls.woken.items() if object_id not in unsettled}
-        free.update((it.session, it.seq) for it in batch.entries if self.is_independent(command_of(it), unsettled))
+        free = {call for call, object_id in calls.woken.items() if object_id not in uncommitted}
+        free.update((it.session, it.seq) for it in batch.entries if self.is_independent(command_of(it), uncommitted))
         replies = calls.applied.replies[first_reply:]
         calls.applied.replies[first_reply:] = [each for each in replies if (each.session, each.seq) in free]
         return [each for each in replies if (each.session, each.seq) not in free]
@@ -223,9 +216,12 @@ class StateCopies:
     # Making and taking.
 
     @without_collections()
-    def _make(self, object_ids: tuple[int, ...], replies: list[Reply], *, is_mend: bool) -> StateCopy:
-        calls, groups = self._calls, self._groups(object_ids)
-        state, slot, since_ns = calls.state, calls.state.next_slot - 1, calls.state.time_ns - is_mend * _MENDED_KEYS_NS
+    def _make(self, batch: Batch, object_ids: tuple[int, ...], replies: list[Reply]) -> StateCopy:
+        """Return the copy of the slot that was just executed. Raises CannotExecute."""
+        calls = self._calls
+        state = calls.state
+        slot = state.next_slot - 1
+        groups = self._groups(object_ids)
         references, waiting_keys = _detach(state, groups)
         targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
 
@@ -233,31 +229,63 @@ class StateCopies:
             of_group = targets.setdefault(state.objects.group(object_id := object_id_of(target)), {})
             return object_id, of_group.setdefault(identity(target), (len(of_group), target))[0]
 
-        keys, writer, parts = references.replaced(key_of), Writer(state.objects.library, calls), []
-        by_state: dict[bytes, ByState] = {}
+        keys = references.replaced(key_of)
+        writer = Writer(state.objects.library, calls)
+        parts = []
+        modes: dict[int, Mode] = {}
         for group in groups:
-            try:
-                written = writer.write_copy(group, [target for _, target in targets.get(group, {}).values()])
-            except SnapshotFailed as error:
-                fault = snapshot.fault_of(error, group)
-                raise CannotExecute(msgspec.structs.replace(fault, slot=slot, entry=AFTER_ENTRIES)) from error
-            parts.append(part := _CopiedGroup(*_ids_of(group), *written))
-            for each in (of_group := state.by_state_of(group)).values():
-                each.note_copy(part.size_bytes, {method for it in group.objects for method in state.copied.get(it, ())})
-            by_state |= of_group
-        if is_mend:  # The replicas may have answered differently in earlier slots too.
+            part = self._write(batch, writer, group, [target for _, target in targets.get(group, {}).values()])
+            parts.append(part)
+            modes |= _modes_after(state, part)
+        since_ns = state.time_ns
+        if batch.repairs:  # The replicas may have answered differently in earlier slots too.
+            since_ns -= _REPAIRED_KEYS_NS
             kept = (session.reply(seq) for session in state.sessions.values() for seq in session.answers)
-            replies = [each for each in kept if each and len(each.payload) <= _MENDED_ANSWER_BYTES] + replies
-        rest = since_ns, state.keys.since(since_ns), state.last_token, state.group_leads_ns, by_state
-        ended = state.ended_sessions.calls_of(each.session for each in replies)
-        contents = _CopiedState(parts, keys, waiting_keys, replies, ended, *rest)
+            replies = [reply for reply in kept if reply and len(reply.payload) <= _REPAIRED_ANSWER_BYTES] + replies
+        contents = _CopiedState(
+            groups=parts,
+            references=keys,
+            waiting_keys=waiting_keys,
+            replies=replies,
+            ended_sessions=state.ended_sessions.calls_of(reply.session for reply in replies),
+            keys_since_ns=since_ns,
+            keys=state.keys.since(since_ns),
+            last_token=state.last_token,
+            group_leads_ns=state.group_leads_ns,
+            modes=modes,
+            timers_paused_until_ns=state.timers_paused_until_ns,
+        )
         data = encode_message(contents)
-        # A contradiction stays: only another replica's state mends that.
-        self._finish(contents, groups, references, set(object_ids).difference(state.other_replies))
-        tokens = {each: drawn for each, drawn in calls.tokens.items() if each not in object_ids}
+        # A contradiction stays: only another replica's state repairs that.
+        contradicting = state.other_replies.keys() - state.unrepaired.keys()
+        _forget_differences(state, set(object_ids) - contradicting)
+        self._finish(contents, object_ids, groups, references)
+        tokens = {object_id: drawn for object_id, drawn in calls.tokens.items() if object_id not in object_ids}
         previous = state.last_copy
         state.last_copy = hashlib.sha256(encode_message((slot, previous, object_ids, tokens)) + data).digest()[:16]
         return StateCopy(slot, previous, state.last_copy, object_ids, tokens, len(data), data)
+
+    def _write(self, batch: Batch, writer: Writer, group: Group, targets: list[Any]) -> _CopiedGroup:
+        """Pickle one group. Raises CannotExecute if that fails, or if the group is too large for its mode."""
+        state = self._calls.state
+        try:
+            part = _CopiedGroup(*_ids_of(group), *writer.write_copy(group, targets))
+        except SnapshotFailed as error:
+            fault = replace(snapshot.fault_of(error, group), slot=state.next_slot - 1, entry=AFTER_ENTRIES)
+            raise CannotExecute(fault) from error
+        # A call is noted after the objects among its arguments, and it is the call that has to be undone.
+        called = [object_id for object_id in reversed(state.copied) if object_id in group.objects]
+        if not called or part.size_bytes <= SMALL_COPY_BYTES:
+            return part
+        first = min(called, key=lambda object_id: state.copied[object_id][0])
+        if part.size_bytes > MAX_COPY_BYTES and Mode.DECLARED in state.modes_in(group):
+            raise CannotExecute(_too_large(state, batch, first, part.size_bytes))
+        if state.copied[first][0] == BEFORE_ENTRIES:
+            # Callers wait for their copies, but timers do not. A few of them could take all of the executor's time.
+            pause_ns = part.size_bytes * 1_000_000_000 // _TIMERS_BYTES_PER_S
+            state.timers_paused_until_ns = max(state.timers_paused_until_ns, state.time_ns) + pause_ns
+            part.timers_from_ns = state.timers_paused_until_ns
+        return part
 
     @without_collections()
     def _take(self, copy: StateCopy) -> list[Reply]:
@@ -286,37 +314,68 @@ class StateCopies:
         state.ended_sessions.restore(contents.ended_sessions)
         state.keys.replace_since(contents.keys_since_ns, contents.keys)
         state.last_token, state.group_leads_ns = contents.last_token, contents.group_leads_ns
-        self._finish(contents, list(loaded), _without_none(contents.references.replaced(target_of)), set(copy.objects))
+        state.timers_paused_until_ns = contents.timers_paused_until_ns
+        _forget_differences(state, set(copy.objects))
+        self._finish(contents, copy.objects, list(loaded), _without_none(contents.references.replaced(target_of)))
         return contents.replies
 
-    def _finish(self, contents: _CopiedState, groups: Sequence[Group], references: Frozen, mended: set[int]) -> None:
-        """Do what making and taking a copy have in common: end comparisons, pace large groups, attach references."""
+    def _finish(
+        self, contents: _CopiedState, object_ids: Iterable[int], groups: Sequence[Group], references: Frozen
+    ) -> None:
+        """Do what making and taking a copy have in common: attach references, and record what the copy has changed."""
         calls = self._calls
-        state, sizes = calls.state, {part.object_ids[0]: part.size_bytes for part in contents.groups}
-        for object_id in mended:
-            state.forget_differences(object_id)
-            state.ran.pop(object_id, None)
-        for own in state.unchecked.values():
-            digests.leave_out(own, mended)
-        for group in groups:
-            if (size_bytes := sizes[min(group.objects)]) > LARGE_COPY_BYTES:
-                earliest_ns = state.time_ns + int(pause_after_s(size_bytes) * 1e9)
-                for alarm in filter(group.has, references.alarms):
-                    if type(alarm.primitive) is Timer:
-                        alarm.deadline_ns = max(alarm.deadline_ns, earliest_ns)
+        state = calls.state
+        for part in contents.groups:
+            if part.timers_from_ns:
+                _postpone_timers(references, part)
         _attach(state, groups, references, contents.waiting_keys)
         calls.may_have_timers |= bool(references.alarms)
-        if contents.by_state:
-            state.by_state.update(contents.by_state)
-            calls.applied.notes = self.notes()
+        repaired = state.unrepaired.keys() & object_ids
+        for object_id in repaired:
+            del state.unrepaired[object_id]
+        if repaired or not contents.modes.items() <= state.modes.items():
+            state.modes.update(contents.modes)
+            calls.applied.notes = digests.notes(state)
         mark(0, "")
 
 
-def _blamed(record: Record | None, methods: list[str]) -> Record | None:
-    """Return the object whose methods have made ``record`` differ. They may have had it as an argument."""
-    candidates = () if record is None else chain((record,), record.group.objects.values())
-    of_users = (each for each in candidates if not each.code.is_shipped)
-    return next((each for each in of_users if not each.info.methods.keys().isdisjoint(methods)), record)
+def _modes_after(state: ReplicatedState, part: _CopiedGroup) -> dict[int, Mode]:
+    """Return the modes that the objects of a copied group get."""
+    modes = {}
+    for object_id in state.modes.keys() & part.object_ids:
+        mode = state.modes[object_id]
+        if object_id in state.unrepaired and object_id in state.other_replies:
+            # The leader has changed before the repair, so callers may have been told other values. Keep the warning.
+            mode = after_difference(mode)
+        modes[object_id] = after_copy(mode, part.size_bytes)
+    return modes
+
+
+def _forget_differences(state: ReplicatedState, object_ids: set[int]) -> None:
+    """End all comparisons of these objects, whose state is now that of a copy."""
+    for object_id in object_ids:
+        state.forget_differences(object_id)
+        state.uncompared.pop(object_id, None)
+    for own in state.unchecked.values():
+        digests.leave_out(own, object_ids)
+
+
+def _postpone_timers(references: Frozen, part: _CopiedGroup) -> None:
+    object_ids = set(part.object_ids)
+    for alarm in references.alarms:
+        if type(alarm.primitive) is Timer and object_id_of(alarm) in object_ids:
+            alarm.deadline_ns = max(alarm.deadline_ns, part.timers_from_ns)
+
+
+def _too_large(state: ReplicatedState, batch: Batch, object_id: int, size_bytes: int) -> FaultRecord:
+    """Return the fault that undoes an object's first call in the slot. No caller has been told of that call yet."""
+    entry, method = state.copied[object_id]
+    method = f"{state.objects.class_name(object_id)}.{method}"
+    if not 0 <= entry < len(batch.entries):
+        entry = BEFORE_ENTRIES
+    elif isinstance(command := command_of(batch.entries[entry]), (Upgrade, Resume)):
+        object_id = command.object_id  # These are refused only for their own object, and not for a key of it.
+    return FaultRecord((object_id,), method, _TOO_LARGE.format(size_bytes, MAX_COPY_BYTES), state.next_slot - 1, entry)
 
 
 def _load(reader: Reader, group: Group, part: _CopiedGroup, slot: int) -> Loaded:

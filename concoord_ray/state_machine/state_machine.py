@@ -15,6 +15,7 @@ import sys
 import zlib
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -81,7 +82,7 @@ from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
-from concoord_ray.protocol.state_copies import CopyPlan
+from concoord_ray.protocol.state_copies import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
@@ -105,6 +106,8 @@ from concoord_ray.state_machine.tables.sessions import Answer, Session
 _TOKENS_IN_LOG = 1 << 24
 #: How many recoveries the state remembers.
 _RECOVERIES_KEPT = 100
+#: How many of the large objects that wait for a repair are reported to the replica. No more fit into one slot.
+_NEXT_REPAIRS = REPAIR_SLOT_BYTES // SMALL_COPY_BYTES
 
 _OUT_OF_ORDER = Answer(REFUSED, encode_message(Refusal(OUT_OF_ORDER, "")))
 _DEFERRED = Answer(REFUSED, encode_message(Refusal(DEFERRED, "")))
@@ -146,10 +149,10 @@ class StateMachine:
             Call: self._call,
             Cancel: lambda session, _seq, command: value(int(calls.cancel(session, command))),
             EndWait: lambda session, _seq, command: calls.end_wait(session, command.seq),
-            Create: self._create,
+            Create: lifecycle.create,
             Construct: lifecycle.construct,
             LinkShards: lambda _session, _seq, command: lifecycle.link_shards(command),
-            Upgrade: self._upgrade,
+            Upgrade: lambda _session, _seq, command: lifecycle.upgrade(command),
             Delete: lambda _session, _seq, command: lifecycle.delete(command),
             Ended: lambda _session, _seq, command: lifecycle.ended(command),
             Reinstate: lambda _session, _seq, command: lifecycle.reinstate(command),
@@ -224,8 +227,8 @@ class StateMachine:
         marker.slot, marker.entry, marker.session = slot, BEFORE_ENTRIES, 0
         calls.draws, self._crowded = {}, batch.crowded
         first_reply = len(calls.applied.replies)
-        if state.by_state or state.copied or (plan is not None and plan.copies):
-            self.copies.begin_slot(plan)
+        if state.modes or state.copied or batch.differences or (plan is not None and plan.copies):
+            self.copies.begin_slot(batch, plan)
         self._read_header(slot, batch)
         recursion_limit = even_stack()
         try:
@@ -253,9 +256,9 @@ class StateMachine:
         for logged in batch.digests:
             digests.check(state, logged, calls.applied)
         samples_all = not state.next_slot % self._config.digest_interval_slots
-        if samples_all or batch.compares or batch.examines or state.first_runs:
+        if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
-        if plan is not None and (state.copied or plan.copies or plan.unsettled or batch.mends):
+        if plan is not None and (state.copied or plan.copies or plan.uncommitted or batch.repairs):
             marker.entry = AFTER_ENTRIES
             self.copies.end_slot(batch, plan, first_reply)
 
@@ -284,6 +287,8 @@ class StateMachine:
             applied.output = calls.output.end_job()
         if state.other_states:
             applied.differences = digests.differences(state)
+        if state.unrepaired:
+            applied.unrepaired = tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
         if calls.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
@@ -325,7 +330,7 @@ class StateMachine:
             applied.quarantined = self.quarantined
 
     def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
-        """Digest states after a slot. Now and then, also forget what was noted of objects and classes that are gone."""
+        """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
         state = self.state
         self.calls.marker.entry = AFTER_ENTRIES
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
@@ -333,10 +338,6 @@ class StateMachine:
             digests.digest_states(state, batch, self.calls.applied, samples_all=samples_all)
         if samples_all:
             state.other_replies = {each: it for each, it in state.other_replies.items() if state.objects.info(each)}
-        if samples_all and state.by_state:
-            in_use = state.objects.library.codes
-            state.by_state = {each: it for each, it in state.by_state.items() if each in in_use or it.methods}
-            self.calls.applied.notes = self.copies.notes()
 
     def _apply_entry(self, entry: Entry) -> None:
         """Execute the command of an entry, unless its session shows that it was executed before (Rule R2)."""
@@ -422,14 +423,6 @@ class StateMachine:
             calls.after_method(session, entry.seq, Owner(session.id, command.owner).scope)
         if state.objects.has_waiting():
             self._run_ready(command.object_id if type(command) is Call else None)
-
-    def _create(self, session: Session, seq: int, command: Create) -> Answer:
-        self.copies.declare(command)
-        return self._lifecycle.create(session, seq, command)
-
-    def _upgrade(self, _session: Session, _seq: int, command: Upgrade) -> Answer:
-        self.copies.declare(command)
-        return self._lifecycle.upgrade(command)
 
     # Calls of methods.
 
@@ -620,7 +613,7 @@ class StateMachine:
             snapshot.load(state, calls, skip)
         calls.applied.quarantined = self.quarantined
         calls.applied.digests = [each.digests for each in state.unchecked.values()]
-        calls.applied.notes = self.copies.notes()
+        calls.applied.notes = digests.notes(state)
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 
@@ -657,7 +650,10 @@ class StateMachine:
             freeze(self.calls, object_id, value(None))
         calls = self.calls
         clocks = None if ensemble == self.state.ensemble else Clocks(calls.time_ns, calls.expiry_time_ns)
-        return Reinstate(name, info.object_id, snapshot.exported(list(groups), self.objects, calls), clocks)
+        exported = snapshot.exported(list(groups), self.objects, calls)
+        members = {object_id for group in groups for object_id in group.objects}
+        modes = {object_id: int(mode) for object_id, mode in self.state.modes.items() if object_id in members}
+        return Reinstate(name, info.object_id, exported, clocks, modes=modes)
 
     def _temporary(self, data: bytes, skip: Collection[int]) -> StateMachine:
         """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""

@@ -78,6 +78,13 @@ class Pids:
     def wait(self) -> int:
         return self.take()
 
+    def grow(self) -> None:
+        self.ballast = bytes(5 << 20)
+
+    @readonly
+    def look_up(self) -> None:
+        self.store()
+
     def spoil(self) -> None:
         self.rows = (each for each in self.pids)
 
@@ -141,13 +148,14 @@ def copies_of(here: Members, object_id: int) -> list[int]:
 
 
 def await_checks(here: Members) -> None:
-    """Wait until the calls so far are compared, and every replica has executed the copies that mend differences."""
+    """Wait until the calls so far are compared, and every replica has executed the copies that repair differences."""
 
     async def is_done() -> bool:
         services = [each._service for key, each in here.roles.items() if key[0] is Role.REPLICA]
         # A follower forgets a difference as soon as it has made its own copy, which may be before the leader has.
-        are_settled = all(each.is_at_rest(time.monotonic()) and each.copies.first_own is None for each in services)
-        return are_settled and len({each.applied_slot for each in services}) == 1
+        are_committed = all(service.anti_entropy.copies.first_own is None for service in services)
+        are_at_rest = all(service.is_at_rest(time.monotonic()) for service in services)
+        return are_committed and are_at_rest and len({each.applied_slot for each in services}) == 1
 
     until(lambda: here._run(is_done()))
 
@@ -159,6 +167,12 @@ def stored_by_each(here: Members, object_id: int) -> list[list[int]]:
 
 def note_on(here: Members, name: str) -> str:
     return str(decode_report(here.client.call(DescribeObject(name, 1), readonly=True)).replicated_by_state)
+
+
+def notes_on(here: Members, name: str) -> list[bool]:
+    """Return whether it is a warning, for each replica's note on an object."""
+    notes = (note for report in here.directory().members for note in report.divergences)
+    return [note.is_warning for note in notes if repr(name) in note.subject]
 
 
 @pytest.fixture(scope="module")
@@ -179,41 +193,64 @@ def test_another_answer_with_the_same_state_costs_nothing(here: Members) -> None
     assert (copies_of(here, pids), note_on(here, "telling")) == ([], "")
 
 
-def test_a_state_that_differs_once_costs_one_copy_and_a_second_call_switches_the_class(here: Members) -> None:
+def test_a_state_that_differs_once_costs_one_copy_and_a_second_difference_switches_it(here: Members) -> None:
     pids = create(here, name="storing")
     call(here, pids, "store")
     for _ in range(20):
         call(here, pids, "count")
     await_checks(here)
-    assert len(copies_of(here, pids)) == 1
-    assert "is replicated by state, because the replicas have had different states after" in note_on(here, "storing")
-    assert "After each call of store the log gets a copy" in note_on(here, "storing")
+    assert (len(copies_of(here, pids)), note_on(here, "storing")) == (1, "")
     call(here, pids, "store")
+    await_checks(here)
+    assert "is replicated by state, because it has differed" in note_on(here, "storing")
     call(here, pids, "store_later", 0.01)
     until(lambda: len(call(here, pids, "read")) == 3)
     assert stored_by_each(here, pids) == [call(here, pids, "read")] * 2
-    notes = [note.text for each in here.directory().members for note in each.divergences]
-    assert notes.count(note_on(here, "storing")) == 2
+    assert notes_on(here, "storing") == [False] * 2
 
 
-def test_the_switch_holds_for_all_keys_of_a_family(here: Members) -> None:
-    family = create(here, name="family", is_family=True)
-    here.client.call(of_key(family, 1, "store"))
-    await_checks(here)
-    first = max(here.applied_slots())
-    here.client.call(of_key(family, 2, "store"))
-    assert [len(each.copies) for each in map(decode_batch, log_of(here, first)) if each.copies or each.mends] == [1]
-
-
-def test_a_difference_in_an_object_among_the_arguments_is_blamed_on_the_called_class(here: Members) -> None:
-    pids, other = create(here, name="giving"), here.create(Map).object_id
+def test_a_difference_in_an_object_among_the_arguments_is_repaired(here: Members) -> None:
+    pids, other = create(here), here.create(Map).object_id
     call(here, pids, "store_in", Handle(other, here.ensemble))
     await_checks(here)
     assert len(copies_of(here, other)) == 1
-    assert "After each call of store_in the log gets a copy" in note_on(here, "giving")
 
 
-def test_a_call_that_raises_only_in_a_state_that_differs_is_mended_like_that_state(
+def test_a_read_that_changes_a_large_object_costs_one_copy(here: Members) -> None:
+    pids = create(here, 100_000, name="looking")
+    here.client.call(calling(pids, "look_up"), readonly=True)
+    for _ in range(20):
+        call(here, pids, "count")
+        await_checks(here)
+    assert (len(copies_of(here, pids)), note_on(here, "looking"), notes_on(here, "looking")) == (1, "", [])
+
+
+def test_a_large_object_that_keeps_differing_has_a_warning_and_stops_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.replication.repairs.SHARE", 1e-9)
+    with members(replicas=2, **STEADY | {"election_timeout_s": 1.0}) as here, others_unharmed(here):
+        pids = create(here, 100_000, name="large")
+        call(here, pids, "take")
+        await_checks(here)
+        call(here, pids, "confirm", call(here, pids, "take"))
+        until(lambda: notes_on(here, "large") == [True] * 2)
+        call(here, pids, "confirm", call(here, pids, "take"))
+        assert here.state(1 - leader_of(here)).next_slot, "a follower takes snapshots"
+        assert (len(copies_of(here, pids)), note_on(here, "large")) == (1, "")
+        here.restart(Role.REPLICA)
+        call(here, pids, "take")
+        assert (quarantined(here), True in notes_on(here, "large")) == ([set()] * 2, True)
+
+
+def test_a_call_that_makes_a_state_too_large_is_undone(here: Members) -> None:
+    pids = create(here, by_state=True)
+    told = call(here, pids, "take")
+    with pytest.raises(Quarantined, match=r"\.grow leaves a state of .* allows at most 4,194,304"):
+        call(here, pids, "grow")
+    here.client.call(Resume(pids))
+    assert call(here, pids, "read") == [told]
+
+
+def test_a_call_that_raises_only_in_a_state_that_differs_is_repaired_like_that_state(
     here: Members, caplog: pytest.LogCaptureFixture
 ) -> None:
     pids, follower = create(here, name="confirming"), here.roles[Role.REPLICA, 1 - leader_of(here)]._supervisor
@@ -261,19 +298,12 @@ def test_a_follower_takes_a_snapshot_although_every_slot_needs_a_copy(here: Memb
         here.client.call(Delete(pids))
 
 
-def test_a_suspected_class_is_copied_only_while_that_is_cheap(here: Members) -> None:
-    small, large = (create(here, size, suspicion="it looks odd") for size in (0, 100_000))
-    for each in (small, large) * 2:
-        call(here, each, "count")
-    assert (len(copies_of(here, small)), len(copies_of(here, large))) == (3, 1)
-
-
 def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(here: Members) -> None:
     pids, counter = create(here, by_state=True), here.create(Counter).object_id
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("concoord_ray.replication.state_copies.Copies.take_pieces", lambda *_: ())
         patch.setattr("concoord_ray.replication.service.Service._may_log_copy", lambda _: False)
-        # Once a second a leader forks a standby, and for that all calls wait until its copies are decided.
+        # Once a second a leader forks a standby, and for that all calls wait until its copies are committed.
         patch.setattr("concoord_ray.roles.supervisor.Supervisor._has_to_fork", lambda _: False)
         taken = here.client.submit(calling(pids, "take"))
         assert call(here, counter, "increment") == 1
@@ -333,7 +363,7 @@ def test_a_state_that_cannot_be_pickled_is_quarantined_at_once() -> None:
         assert call(here, pids, "count") == 1
 
 
-def test_an_orderly_stop_leaves_no_difference_unmended(tmp_path: Path) -> None:
+def test_an_orderly_stop_leaves_no_difference_unrepaired(tmp_path: Path) -> None:
     with members(replicas=2, storage=str(tmp_path), **QUICK) as here:
         pids, index = create(here), leader_of(here)
         told, roles = call(here, pids, "take"), [here.roles[Role.REPLICA, each] for each in range(2)]
@@ -357,6 +387,7 @@ def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_o
         telling, storing, family = create(here), create(here, name="storing"), create(here, name="all", is_family=True)
         call(here, telling, "tell")
         call(here, storing, "store")
+        await_checks(here)
         for key in range(30):
             here.client.call(of_key(family, key, "take"))
         await_checks(here)
@@ -365,7 +396,7 @@ def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_o
         (records,) = (each.fault_records for each in map(decode_batch, log_of(here)) if each.fault_records)
         assert quarantined(here) == [{family, *(each.objects[0] for each in records)}]
         assert len(records) == 30
-        assert "each call of store" in note_on(here, "storing")
+        assert copies_of(here, storing)
         with pytest.raises(Quarantined, match=r"\.take answers differently.*replicate="):
             here.client.call(of_key(family, 0, "count"))
         with pytest.raises(Quarantined, match=r"stays quarantined.*\.take answers differently"):

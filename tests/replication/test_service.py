@@ -491,7 +491,7 @@ def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record(cluster
     state.failed(str(fault), [fault], cluster.now_s)
     service, slot, wants_trial = cluster.leader.service, cluster.leader.executor.next_slot, state.wants_trial
     service.executed(Applied(slot, last_token=7, crowded=(3,)), cluster.now_s)
-    service.propose_fault_records(cluster.now_s, 0)
+    service.propose_upkeep(cluster.now_s, 0)
     cluster.settle()
     (batch,) = (decode_batch(each.value) for each in service.replica.learner.page(slot, 1 << 20))
     assert (wants_trial, [each.objects for each in batch.fault_records]) == (False, [(1,)])

@@ -37,6 +37,8 @@ BOOT = Boot("new", "another", b"", Config(), Role.REPLICA, 0, "concoord")
 class RecordedLog(Log):
     """A log that keeps its values. Each slot takes a second."""
 
+    compares = True
+
     def __init__(self) -> None:
         super().__init__()
         self.values: list[bytes] = []
@@ -44,7 +46,7 @@ class RecordedLog(Log):
     def decide(self, *entries: Entry) -> list[Reply]:
         self.time_ns += SECOND_NS
         digests = tuple(self.applied.digests)
-        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries, digests=digests)))
+        self.values.append(encode_message(Batch(self.time_ns, self.time_ns, entries, compares=True, digests=digests)))
         return super().decide(*entries)
 
     def saved(self) -> SavedState:

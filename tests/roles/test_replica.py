@@ -17,7 +17,6 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Outcome
 from concoord_ray.protocol.messages import NotLeader, Reply
 from concoord_ray.replication.service import Service
-from concoord_ray.replication.state_copies import Copies
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.roles.wire import decode
@@ -58,7 +57,6 @@ class FakeSupervisor:
     wants_snapshot = False
     used_bytes = 0
     fault = stuck_slot = None
-    differences, copies = (), Copies()
 
     def execute(self, *_: object) -> None: ...
 
@@ -71,7 +69,11 @@ def replica() -> Any:
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.messenger.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
-    role._service, role._supervisor, role._view = Service(core, Config(), now_s, bytes), FakeSupervisor(), view
+    role._service, role._supervisor, role._view = (
+        Service(core, role._anti_entropy, Config(), now_s, bytes),
+        FakeSupervisor(),
+        view,
+    )
     return role
 
 

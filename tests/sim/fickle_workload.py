@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from concoord_ray.protocol.commands import Resume
+from concoord_ray.protocol.state_copies import SMALL_COPY_BYTES
 from concoord_ray.runtime.methods import readonly
 from tests.sim.call_history import Raised
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts, Sleep
@@ -58,24 +59,49 @@ class Secretive(Fickle):
         super().draw(entry)
 
 
+class Bulky(Fickle):
+    """Is too large to be replicated by state unasked, so nothing that it tells is promised."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._ballast = bytes(SMALL_COPY_BYTES)
+
+
+class Fitted:
+    """Differs once, in its constructor."""
+
+    def __init__(self) -> None:
+        self._weight = chance(100)
+
+    def use(self) -> None:
+        """Have the object compared."""
+
+
 class FickleScripts(Scripts):
     """The ordinary workload, beside clients that draw numbers and ask later whether those still hold."""
 
-    objects = (*OBJECTS, ("shuffler", Shuffler, ()), ("fickle", Fickle, ()), ("secretive", Secretive, ()))
+    objects = (*OBJECTS, *((cls.__name__.lower(), cls, ()) for cls in (Shuffler, Fickle, Secretive, Bulky, Fitted)))
 
     def _uses(self) -> list[tuple[Callable[[str], Script], int]]:
-        return [*super()._uses(), (self._shuffle, 4), (self._draw, 16), (self._ask, 8)]
+        return [*super()._uses(), (self._shuffle, 4), (self._draw, 16), (self._ask, 8), (self._use_others, 8)]
 
     def _shuffle(self, name: str) -> Script:
         yield self._call(name, "shuffler", "shuffle")
 
+    def _use_others(self, name: str) -> Script:
+        self._writes += 1
+        drawn = yield self._call(name, "bulky", "draw", f"{self._run_id}-{self._writes}")
+        if isinstance(drawn, str):
+            yield self._call(name, "bulky", "confirm", drawn)
+        yield self._call(name, "fitted", "use")
+
     def _draw(self, name: str) -> Script:
-        """Draw a number. It is promised if the class was replicated by state before the call.
+        """Draw a number. It is promised if the object was replicated by state before the call.
 
         Until then, only what "fickle" has answered is promised, once that leader has had the time to log its state.
         """
         watch, what = cast("Any", self._environment).watch, self._rng.choice(("fickle", "secretive"))
-        elections, is_copied = watch.counts["elections"], self._ids[what] in watch.copied
+        elections, is_copied = watch.counts["elections"], self._ids[what] in watch.modes.switched
         self._writes += 1
         drawn = yield self._call(name, what, "draw", entry := f"{self._run_id}-{self._writes}")
         if drawn is None:

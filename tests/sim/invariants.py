@@ -39,12 +39,14 @@ from concoord_ray.paxos.messages import (
     following_view,
     ordinal_of,
 )
-from concoord_ray.protocol.commands import FaultRecord, Outcome, SlotDigests, decode_refusal
+from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, decode_refusal
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.runtime.context import Primitive
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.threadingobject import (
     DBarrier,
     DBoundedSemaphore,
@@ -503,6 +505,29 @@ class ComparedInTime:
                 raise Broken(self, f"object {call[0]} was called in slot {call[1]}, and is not compared in time")
 
 
+class ModesFollowTheRules:
+    """One difference switches nothing. A large object is never switched, nor quarantined once it has its warning."""
+
+    def __init__(self) -> None:
+        self.switched: set[int] = set()
+        #: For each object with a lasting warning, the first slot after which a replica has had that.
+        self._warned_slots: dict[int, int] = {}
+
+    def check(self, slot: int, batch: Batch, state: ReplicatedState) -> None:
+        """Check a state after a slot (Rules R26, R27)."""
+        for object_id, mode in state.modes.items():
+            name = state.objects.class_name(object_id)
+            if (name == "Fitted" and mode is not Mode.DIFFERED_ONCE) or (name == "Bulky" and mode is Mode.SWITCHED):
+                raise Broken(self, f"{name} is {mode.name} after slot {slot}")
+            if mode is Mode.SWITCHED:
+                self.switched.add(object_id)
+            elif mode is Mode.DRIFTING and batch.differences:
+                self._warned_slots.setdefault(object_id, slot)
+        for fault in batch.fault_records:
+            if fault.objects and self._warned_slots.get(fault.objects[0], slot) < slot:
+                raise Broken(self, f"an object with a warning is quarantined: {fault}")
+
+
 class Watch:
     """All checkers of one run. The roles report their steps here."""
 
@@ -521,6 +546,7 @@ class Watch:
         self.once = ExactlyOnce()
         self.grants = GrantsOnlyToWaiters()
         self.compared = ComparedInTime()
+        self.modes = ModesFollowTheRules()
         self.counts: Counter[str] = Counter()
         self.fault_records: dict[FaultRecord, None] = {}
         #: Whether user code fails by chance, so that replicas differ between a fault and its fault record.

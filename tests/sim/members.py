@@ -360,9 +360,10 @@ class WatchedMachine(StateMachine):
         for logged in batch.digests:
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
         self._watch.counts["copies made"] += self.calls.applied.copy is not None
-        self._watch.counts["mends"] += len(batch.mends)
+        self._watch.counts["repairs"] += len(batch.repairs)
         if (now.other_states or self.calls.applied.rest_differs_at) and not self._watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {now.other_states or 'the rest'}")
+        self._watch.modes.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.calls.applied.replies[before:], state)
 

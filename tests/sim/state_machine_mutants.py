@@ -14,6 +14,7 @@ from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
+from concoord_ray.replication.repairs import Repairs
 from concoord_ray.replication.service import Service
 from concoord_ray.replication.state_copies import Copies
 from concoord_ray.roles.supervisor import Supervisor
@@ -26,6 +27,7 @@ from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_copies import StateCopies
 from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables import replication_modes
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import EndedSessions
@@ -412,6 +414,18 @@ def _blames_replies_alone(original: Any, state: Any) -> Any:
     return original(state)
 
 
+@mutant(Repairs, "add", Kind.FICKLE, "ModesFollowTheRules", seeds=20)
+def _counts_twice(self: Repairs, fault: Any, _seen_slot: int) -> None:
+    """A report from before a repair counts as another difference."""
+    self._reported.setdefault(fault.objects[0], fault)
+
+
+@mutant(replication_modes, "SMALL_COPY_BYTES", Kind.FICKLE, "ModesFollowTheRules", seeds=20)
+def _switches_large_objects() -> int:
+    """A large object that differs again is replicated by state."""
+    return 1 << 30
+
+
 # Replication by state.
 
 _TOLD = "WhatWasToldStaysTrue"
@@ -425,14 +439,14 @@ def _logs_no_answers(*_: Any) -> Any:
 
 @mutant(Copies, "executed", Kind.STATE, _TOLD, seeds=60)
 def _answers_early(original: Any, self: Copies, applied: Any) -> None:
-    """Replies are sent before their copy is decided."""
+    """Replies are sent before their copy is committed."""
     self.released += applied.held
     original(self, applied)
 
 
 @mutant(Supervisor, "_has_own_copy", Kind.STATE, f"{_TOLD} CheckpointsAgree Liveness", seeds=60)
-def _saves_unsettled(self: Supervisor) -> bool:
-    """Standbys and snapshots have copies that are not decided."""
+def _saves_uncommitted(self: Supervisor) -> bool:
+    """Standbys and snapshots have copies that are not committed."""
     return False
 
 

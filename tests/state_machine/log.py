@@ -83,6 +83,9 @@ class Handle(values.Reference):
 class Log:
     """Decides slots, and returns the replies to their commands."""
 
+    #: Whether states are compared after each slot.
+    compares = False
+
     def __init__(self) -> None:
         self.machines = [StateMachine("here"), StateMachine("here")]
         self.time_ns = SECOND_NS
@@ -95,7 +98,9 @@ class Log:
         """Decide one slot, and return its replies."""
         crowded, digests = self.applied.crowded, tuple(self.applied.digests)
         now_ns = self.time_ns
-        batch = encode_message(Batch(now_ns, now_ns, entries, b"", crowded, self._slot, digests=digests))
+        batch = encode_message(
+            Batch(now_ns, now_ns, entries, b"", crowded, self._slot, compares=self.compares, digests=digests)
+        )
         outcomes = []
         for machine in self.machines:
             machine.apply(self._slot, batch)

@@ -155,13 +155,11 @@ def compared(log: Log, **fields: Any) -> list[list[int]]:
     return [[object_id for each in own for object_id in each.states if object_id > 0] for own in digests]
 
 
-def test_the_first_call_of_a_method_is_compared_at_once_and_later_ones_after_a_pause(log: Log, client: Client) -> None:
+def test_called_objects_are_compared_after_a_pause(log: Log, client: Client) -> None:
     client.call(client.create(Counter), "increment")
     assert log.applied.compare_at_ns is None
     small, large = client.create(Worker), client.create(Worker, list(range(10_000)))
-    client.call(small, "add")
-    assert [max(each.states) for each in log.applied.digests] == [small]
-    assert compared(log) == [[large]] * 2
+    assert compared(log) == [[small, large]] * 2
     pauses_s = []
     for _ in range(2):
         client.call(small, "add")
@@ -196,7 +194,7 @@ def test_only_another_reply_with_another_state_is_a_contradiction(
     client = Log().open()
     oracle, machines = client.create(Oracle), client.log.machines
     machines[1].objects[oracle].instance.__dict__.update({"drift": 1} if drifts else {})
-    batch = Batch(0, 0, (client.entry(calling(oracle, "ask")),))
+    batch = Batch(0, 0, (client.entry(calling(oracle, "ask")),), compares=True)
     for machine, answer in zip(machines, (False, answers), strict=True):
         monkeypatch.setattr(type(machine.objects[oracle].instance), "answer", answer)
         machine.apply_batch(machine.next_slot, batch)
@@ -205,12 +203,23 @@ def test_only_another_reply_with_another_state_is_a_contradiction(
     assert [each.kind for each in machines[0].take_applied().differences] == kinds
 
 
-def test_a_closer_look_finds_what_a_sample_of_a_large_set_misses(log: Log, client: Client) -> None:
-    worker = client.create(Worker, set(range(100_000)))
-    log.machines[1].objects[worker].instance.lock ^= {5, -5}
-    for examines, is_found in (((), False), ((worker,), True)):
-        log.machines[0].state.ran[worker] = {}
-        log.machines[1].state.ran[worker] = {}
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda odd: {*range(100_000), odd},
+        lambda odd: {Model(number=number) for number in (*range(5_000), odd)},
+        lambda odd: {"oldest": [odd], **dict.fromkeys(range(100_000))},
+        lambda odd: [*range(100_000), {"deep": Model(number=odd)}, *range(100_000)],
+    ],
+    ids=["set", "set of objects", "dict", "list"],
+)
+def test_an_examination_finds_what_a_sample_misses(log: Log, client: Client, make: Any) -> None:
+    worker = client.create(Worker)
+    log.machines[0].objects[worker].instance.lock = make(-1)
+    for odd, examines, is_found in ((-1, (worker,), False), (-2, (), False), (-2, (worker,), True)):
+        log.machines[1].objects[worker].instance.lock = make(odd)
+        for machine in log.machines:
+            machine.state.uncompared[worker] = None
         assert compared(log, examines=examines) == [[worker]] * 2
         assert bool(log.machines[1].state.other_states) is is_found
 
@@ -252,7 +261,7 @@ def test_variables_are_compared_but_not_what_reads_and_the_order_of_calls_leave_
     client = Log().open()
     shop, (leader, follower) = client.create(load(VARIABLES).Shop), client.log.machines
     result(client.log.look(calling(shop, "read")))
-    batch = Batch(0, 0, (client.entry(calling(shop, method)),))
+    batch = Batch(0, 0, (client.entry(calling(shop, method)),), compares=True)
     for index, machine in enumerate((leader, follower)):
         monkeypatch.setenv("REPLICA", str(index))
         machine.apply_batch(machine.next_slot, batch)

@@ -15,7 +15,9 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP, Command, Entry
+from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
+from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.service import Service
 from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSchedule
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -30,7 +32,8 @@ class Node:
     def __init__(self, me: Member, view: View, config: Config, now_s: float) -> None:
         self.me = me
         rng = random.Random(me.incarnation)
-        self.service = Service(Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s), config, now_s, bytes)
+        replica = Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s)
+        self.service = Service(replica, AntiEntropy(config), config, now_s, bytes)
         self.executor = StateMachine("here", config)
         #: Seconds by which its wall clock is ahead of the others'.
         self.wall_ahead_s = 0.0
@@ -50,10 +53,11 @@ class Node:
             service.state.install = None
         reads, service.readings.ready = service.readings.ready, []
         for slot, value in self._undone:
+            service.anti_entropy.decided(slot, decode_outline(value))
             self.executor.apply(slot, value)
         self._undone = []
         applied = self.executor.take_applied()
-        service.mending.differences = applied.differences
+        service.anti_entropy.differences = applied.differences
         service.executed(applied, now_s)
         is_due = self._schedule.is_due(replica) and not service.state.is_wrong and not service.state.trials.failure
         if service.state.wants_snapshot or service.state.wants_trial or is_due:
@@ -199,6 +203,7 @@ class Cluster:
             self.now_s += TICK_S
             for node in self.nodes.values():
                 node.service.tick(self.now_s)
+                node.service.propose_upkeep(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             for client in self.clients:
                 client.requests.tick(self.now_s)
                 client.session.tick(self.now_s)

@@ -46,6 +46,7 @@ from concoord_ray.protocol.commands import (
     Construct,
     Create,
     DescribeObject,
+    FaultKind,
     ListObjects,
     MethodFlag,
     ObjectInfo,
@@ -68,11 +69,11 @@ from concoord_ray.runtime.context import (
     entered,
     executing,
 )
-from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.limits import deep_stack, is_out_of_memory, or_nothing
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
 from concoord_ray.runtime.safe_repr import identity, text_of
 from concoord_ray.state_machine.tables.families import Blueprint
-from concoord_ray.state_machine.tables.group_data import Reader, Writer
+from concoord_ray.state_machine.tables.group_data import Reader, Writer, saving
 from concoord_ray.state_machine.tables.groups import FIRST_SEARCH, Deleted, Group, Record, TableEffects
 from concoord_ray.state_machine.tables.holders_and_waiters import shown, use
 from concoord_ray.state_machine.tables.sessions import Answer, Session, new_answer
@@ -179,6 +180,14 @@ class ObjectTable:
             fault = f"{type(error).__name__}: {text_of(error)}"
         report = ObjectReport(info, record.code.origin, shown(record.instance), size_bytes, used, fault, failure)
         return encode_message(dataclasses.replace(report, replicated_by_state=copies_of(record.group)))
+
+    def rough_size(self, record: Record, limit_bytes: int) -> int:
+        """Return the pickled size of an object's group, up to a limit; 0 if it cannot be pickled so simply."""
+        mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
+        contents = [(member.instance, member.caches) for member in record.group.objects.values()]
+        with deep_stack(), saving(self._effects):
+            size_bytes = or_nothing(size_of, contents, {}, limit_bytes)
+        return limit_bytes if size_bytes is None else size_bytes or 0
 
     def other_origin(self, name: str, origin: str) -> str:
         """Check whether the class ``origin``, as "module.Class", may be a version of the class of the object ``name``.

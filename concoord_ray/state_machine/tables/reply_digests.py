@@ -24,13 +24,13 @@ _CAUSE = "answers differently in a replay than it did when it was called, and le
 
 
 class OwnDigests(msgspec.Struct, array_like=True, gc=False):
-    """This replica's digests of one slot, and the methods to blame if the leader's differ."""
+    """This replica's digests of one slot, and what to name if the leader's differ."""
 
     digests: SlotDigests
     #: The index of the first entry in which a method has replied, by object id and method.
     entries: dict[tuple[int, str], int]
-    #: For each state among the digests: the methods that have run since it was last compared, or a variable's name.
-    ran: dict[int, tuple[str, ...]] = {}
+    #: The name of each variable among the digests, by its key.
+    names: dict[int, tuple[str, ...]] = {}
 
     def summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:
         """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.

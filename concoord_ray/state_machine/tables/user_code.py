@@ -90,8 +90,6 @@ class StoredCode(msgspec.Struct, frozen=True):
     installed: tuple[str, ...] = ()
     #: The ``whole_digest`` of each of ``Parts.setters`` when the code arrived. None if release 0.2.0 has received it.
     initial_whole: dict[str, bytes] | None = None
-    #: The methods that have run at least once.
-    tried: tuple[str, ...] = ()
 
 
 class Code:

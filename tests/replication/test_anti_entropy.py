@@ -11,11 +11,11 @@ from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests
+from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, StateCopy
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
-from concoord_ray.replication.service import _DIGEST_BYTES
+from concoord_ray.replication.anti_entropy import _DIGEST_BYTES, AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot, StateKeeping
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
@@ -93,7 +93,9 @@ def test_digests_go_with_the_next_call_or_follow_within_two_ticks() -> None:
     batches = batches_since(cluster, first)
     assert [[each.slot - first for each in batch.digests] for batch in batches[:4]] == [[], [0], [1], [2]]
     cluster.run(0.2)
-    assert not any(node.executor.state.unchecked or node.service.unchecked for node in cluster.nodes.values())
+    assert not any(
+        node.executor.state.unchecked or node.service.anti_entropy.digests.unchecked for node in cluster.nodes.values()
+    )
 
 
 def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_it_ends_the_run() -> None:
@@ -111,7 +113,7 @@ def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_i
     assert [list(each.digests) for each in batches] == [replied[1:3], replied[3:4], replied[4:], []]
     service.receive_client(client.me, Request(entry_of(client, 8)), now_s)
     assert (service.replica.view.is_last, service.to_clients) == (True, [(client.me, NotLeader(None, True))])
-    service.unchecked[first] = replied[0]
+    service.anti_entropy.digests.unchecked[first] = replied[0]
     assert service.checked_slot == service.applied_slot, "no leader is left to wait for"
 
 
@@ -124,7 +126,7 @@ def test_a_leader_that_is_elected_a_second_time_logs_its_lost_digests_again() ->
     client.call(careless, "add")
     cluster.cut.add(node.me)  # No acceptor gets the slots with the digests.
     cluster.run(2 * cluster.config.election_timeout_s)
-    assert (node.service.replica.is_leader, slot in node.service.unchecked) == (False, True)
+    assert (node.service.replica.is_leader, slot in node.service.anti_entropy.digests.unchecked) == (False, True)
     cluster.heal()
     cluster.run(3 * cluster.config.election_timeout_s)
     assert slot in [each.slot for batch in batches_since(cluster, slot) for each in batch.digests]
@@ -135,20 +137,45 @@ def test_a_difference_is_reported_and_a_copy_is_asked_for_within_a_tenth_of_a_se
     first = cluster.leader.service.applied_slot
     client.call(careless, "drift", cluster.leader.me.index)
     cluster.run(0.1)
-    mend = next(each for batch in batches_since(cluster, first) for each in batch.mends)
-    assert (mend.objects, mend.method) == ((careless,), "drift")
+    assert (careless,) in [batch.repairs for batch in batches_since(cluster, first) if batch.differences]
 
 
-def test_another_reply_with_the_same_state_gets_a_closer_look_and_nothing_else() -> None:
+def test_another_reply_with_the_same_state_gets_an_examination_and_nothing_else() -> None:
     cluster, client, careless = at_rest()
     first = cluster.leader.service.applied_slot
     client.call(careless, "whoami")
     cluster.run(1.0)
     batches = batches_since(cluster, first)
-    assert {(batch.examines, batch.mends) for batch in batches} == {((), ()), ((careless,), ())}
+    assert {(batch.examines, batch.repairs) for batch in batches} == {((), ()), ((careless,), ())}
     assert not any(
-        node.executor.state.other_replies or node.service.mending.has_work for node in cluster.nodes.values()
+        node.executor.state.other_replies or node.service.anti_entropy.has_work for node in cluster.nodes.values()
     )
+
+
+def test_a_lost_report_of_another_reply_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, client, careless = at_rest()
+    first = cluster.leader.service.applied_slot
+    with monkeypatch.context() as patch:
+        patch.setattr(AntiEntropy, "receive", lambda *_: None)
+        client.call(careless, "whoami")
+        cluster.run(0.5)
+    cluster.run(0.1)
+    assert [batch.examines for batch in batches_since(cluster, first) if batch.examines] == [(careless,)]
+
+
+def test_a_leader_that_is_elected_a_second_time_proposes_its_copies_again() -> None:
+    cluster = Cluster(Config(replicas=1))
+    cluster.client()
+    node = cluster.leader
+    slot = node.service.applied_slot
+    copy = StateCopy(slot, b"", b"checksum", (), {}, 1, b"x")
+    cluster.cut.add(node.me)  # No acceptor gets the slot with the copy.
+    node.service.anti_entropy.copies.executed(Applied(slot, copy=copy))
+    cluster.run(2 * cluster.config.election_timeout_s)
+    assert not node.service.replica.is_leader
+    cluster.heal()
+    cluster.run(3 * cluster.config.election_timeout_s)
+    assert (copy,) in [batch.copies for batch in batches_since(cluster, slot)]
 
 
 def test_a_follower_whose_tokens_differ_takes_the_leaders_snapshot() -> None:
