@@ -611,9 +611,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
     be pickled. Calls are executed one at a time, in the same order on every replica. Clocks and random numbers come
     from the log.
 
-    If calls leave different states on the replicas, as the order of a set may, the class is from then on replicated by
-    state: the log carries the leader's state after such calls. ``replicate="state"`` does that from the first call, so
-    that not even the first difference can be lost with the leader.
+    If calls keep leaving different states on the replicas, as ``id()`` may, a small object is replicated by state: the
+    log carries the leader's state after each call. Of a large one the status warns. ``replicate="state"`` copies from
+    the first call on, so that no difference can be lost with the leader. It works for objects of up to 4 MB.
 
     If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,
     including ``self``, the caller receives a handle of it. An object without a name lives as long as another replicated

@@ -52,16 +52,22 @@ def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_
 
     leader = ensemble.status().leader
     assert leader is not None
-    assert books.mark(leader.pid) == 1
-    until(notes)
-    assert books.mark(0) == 1
+    told = []
+
+    def is_switched() -> bool:
+        assert leader is not None
+        told.append(books.mark(leader.pid))
+        return bool(notes())
+
+    until(is_switched)
+    assert told == list(range(1, len(told) + 1))
 
     faults = Faults(ensemble)
     faults.wait_ready()
     faults.kill_leader()
-    assert books.mark(0) == 1
+    assert books.mark(0) == told[-1]
     assert books.add(rows) == 3
     faults.wait_ready()
     note, *others = notes()
     assert others == []
-    assert "different states after Books.mark" in note
+    assert "called 'books' is replicated by state, because it has differed" in note

@@ -56,12 +56,20 @@ def test_what_was_answered_stays_true_and_nothing_is_quarantined(own_ensemble: M
         for pair in pairs * 2:
             pair.step()
 
+    def is_copied(pair: Pair) -> bool:
+        return concoord.inspect(pair.name, ensemble=name).replicated_by_state != ""
+
+    for pair in pairs:
+        give_up_s = time.monotonic() + PATIENCE_S
+        while getattr(untidy, pair.name).differs and not is_copied(pair):
+            assert time.monotonic() < give_up_s, f"{pair.name} is not replicated by state"
+            pair.step()
+            concoord.backup(tmp_path / "backup", name)  # This waits until a difference is repaired.
     steps()
-    concoord.backup(tmp_path / "backup", name)  # This waits until the first differences are mended.
+    concoord.backup(tmp_path / "backup", name)
     for pair in pairs:
         pair.check(concoord.restore(pair.name, source=tmp_path / "backup", to=f"{pair.name} saved", ensemble=name))
-        is_copied = concoord.inspect(pair.name, ensemble=name).replicated_by_state != ""
-        assert (pair.name, is_copied) == (pair.name, getattr(untidy, pair.name).differs)
+        assert (pair.name, is_copied(pair)) == (pair.name, getattr(untidy, pair.name).differs)
 
     old = leader(await_full_strength(name))
     steps()

@@ -17,7 +17,7 @@ WORDS = ["ash", "birch", "cedar", "elm", "fir", "larch", "maple", "oak", "pine",
 
 class Untidy:
     needs = ()
-    #: Whether its state depends on its process too.
+    #: Whether each step leaves a state that depends on its process.
     differs = False
 
     @staticmethod
@@ -116,7 +116,7 @@ class Theatre(Untidy):
 
 
 class Tickets(Untidy):
-    """The decorator suspects it."""
+    """Stores memory addresses."""
 
     differs = True
     shape = staticmethod(len)
@@ -172,7 +172,6 @@ class Search(Untidy):
     """Its fitted model stores a memory address."""
 
     needs = ("sklearn",)
-    differs = True
 
     def __init__(self):
         from sklearn.feature_extraction.text import TfidfVectorizer

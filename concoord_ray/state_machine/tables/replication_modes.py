@@ -31,16 +31,20 @@ class Mode(IntEnum):
 
 BY_STATE = frozenset({Mode.SWITCHED, Mode.DECLARED})
 
+_REMEDIES = (
+    "Either remove the cause, such as a set of objects that hash by address, id(), or a @readonly method that changes "
+    f'the object; or give its class replicate="state", which works up to {MAX_COPY_BYTES >> 20} MB.'
+)
 #: What ``inspect`` and the status say of an object, after its name. The first is said only until the repair.
 EXPLANATIONS = {
     Mode.DIFFERED_ONCE: (
-        "has differed between the replicas, and waits for a copy. Until then its values may change in a failover."
+        f"has differed between the replicas, and waits for a copy. Until then its values may change in a failover. "
+        f"{_REMEDIES}"
     ),
     Mode.DRIFTING: (
-        f"differs between the replicas, and is too large to be copied after each call (over {SMALL_COPY_BYTES >> 10} "
-        f"kB). It is repaired from time to time, so its values may change in a failover. Either remove the cause, "
-        f"such as a set of objects that hash by address, id(), or a @readonly method that changes the object; or give "
-        f'its class replicate="state", which works up to {MAX_COPY_BYTES >> 20} MB.'
+        f"keeps differing between the replicas, and is too large to be copied after each call (over "
+        f"{SMALL_COPY_BYTES >> 10} kB). It is repaired from time to time, so its values may change in a failover. "
+        f"{_REMEDIES}"
     ),
     Mode.SWITCHED: (
         "is replicated by state, because it has differed between the replicas more than once. Each call takes a second "
