@@ -123,5 +123,6 @@ class QuarantineProposer:
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
             return fault
         has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
-        has_run |= any(it.slot >= fault.slot for each in later for it in each.digests)  # Even if no call has followed.
+        # These show it even if no call has followed.
+        has_run |= any(result.slot >= fault.slot for batch in later for result in (*batch.digests, *batch.copies))
         return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)

@@ -723,7 +723,10 @@ class Service:
         leader = self.replica.leader
         copies = self.anti_entropy.copies
         while copies.has_unproposed and self._may_log_copy():
-            self._propose((), now_s, wall_ns, copies=copies.take_pieces(self._config.copy_piece_bytes))
+            # The batch has no time. Otherwise timers would fire in it, and their copies would need ever more slots.
+            pieces = copies.take_pieces(self._config.copy_piece_bytes)
+            batch = Batch(0, 0, (), copies=pieces, copied_below=copies.committed_below)
+            self.replica.propose(encode_message(batch), now_s)
         if not leader.is_leading or self.replica.is_ending:
             return
         while self._backlog.waiting and self._has_window():

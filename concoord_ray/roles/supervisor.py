@@ -267,6 +267,8 @@ class Supervisor:
         self._snapshots = _Snapshots(boot.config.method_timeout_s)
         self._ticked_at_s = time.monotonic()
         self._reads: list[Reading] = []
+        #: The first ``_n_oldest_reads`` of them need no slot from this one on.
+        self._reads_slot = self._n_oldest_reads = 0
         #: The decided values from ``_standby_slot`` on, and the fault records that apply to those slots.
         self._log: list[bytes] = []
         self._fault_records: list[FaultRecord] = []
@@ -327,6 +329,9 @@ class Supervisor:
             if (batch.copies or batch.differences) and self.fault is not None and self._is_repaired(self.fault):
                 self.fault = None
         self._reads += reads
+        if self._reads and not self._n_oldest_reads:
+            self._reads_slot = self._standby_slot + len(self._log)
+            self._n_oldest_reads = len(self._reads)
         self._commit_copies()
         if self._pending is None:
             self._advance()
@@ -352,6 +357,7 @@ class Supervisor:
     def drop_reads(self) -> None:
         """Forget the reads that have not started, since this replica does not lead any more."""
         del self._reads[len(self._pending.reads) if type(self._pending) is Execute else 0 :]
+        self._n_oldest_reads = 0
         if self.fault is not None and self.fault.slot == OUTSIDE_LOG:
             self.fault = None
 
@@ -513,7 +519,13 @@ class Supervisor:
             end = self._reported_slot - self._standby_slot
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end = min(end, self.fault.slot - self._standby_slot)
+        may_read = self.fault is None and not self._anti_entropy.differences
+        reads = []
         if (own := self._copies.first_own) is not None:
+            if may_read and self._n_oldest_reads and self._reads_slot <= self._next_slot:
+                # A job ends at its first copy. So with many of those it would never get to the reads at its end.
+                reads = self._reads[: self._n_oldest_reads]
+                end = first
             # A follower waits for the leader's copy. A leader waits for its own only when it has to fork, and could
             # otherwise keep making new ones. Large repairs are rare, so there the fork waits, and not the calls.
             if not self.leads or (self._has_to_fork() and not self._anti_entropy.waits_only_for_large_repair):
@@ -527,8 +539,8 @@ class Supervisor:
             if size_bytes >= _JOB_BYTES:
                 break
         self._ahead_bytes += size_bytes
-        may_read = self.fault is None and not self._anti_entropy.differences
-        reads = self._reads.copy() if may_read and first + len(values) == len(self._log) else []
+        if may_read and first + len(values) == len(self._log):
+            reads = self._reads.copy()
         if not (values or reads or self._is_overruled):
             return None
         plan = self._copies.plan(self._next_slot + len(values))
@@ -583,6 +595,7 @@ class Supervisor:
                 else:
                     replies.append(reply or read)
             del self._reads[: len(response.replies)]
+            self._n_oldest_reads = 0
         self._done(None if is_replay else applied, replies)
         self._commit_copies()
 

@@ -6,6 +6,7 @@ import asyncio
 import os
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from functools import cache, cached_property
 from itertools import count
 from pathlib import Path
@@ -296,6 +297,40 @@ def test_a_follower_takes_a_snapshot_although_every_slot_needs_a_copy(here: Memb
         assert here._run(asyncio.wait_for(follower.snapshot(max(here.applied_slots())), 15))
     finally:
         here.client.call(Delete(pids))
+
+
+def test_the_slots_that_carry_copies_fire_no_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Or each copy of several pieces would lead to several more."""
+    monkeypatch.setattr("concoord_ray.config.Config.copy_piece_bytes", 1000)
+    with members(**STEADY) as here:
+        pids = create(here, 5000, by_state=True)
+        call(here, pids, "keep_storing")
+        until(lambda: len(call(here, pids, "read")) >= 10)
+        assert not any(batch.wall_ns for batch in map(decode_batch, log_of(here)) if batch.copies)
+
+
+def test_a_read_does_not_wait_for_the_copies_of_later_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    with members(**STEADY) as here, closing(here.another_client()) as reader:
+        reader.call(calling(create(here), "count"))  # This opens its session.
+        pids, role = create(here, by_state=True), here.roles[Role.REPLICA, 0]
+        supervisor, learner = role._supervisor, role._service.replica.learner
+        futures: list[Any] = []
+
+        def submit_and_await_slot() -> None:
+            futures.append(here.client.submit(calling(pids, "take")))
+            until(lambda: sum(len(decode_batch(value).entries) for value in log_of(here, first)) == len(futures))
+
+        await_checks(here)
+        first = learner.next_slot
+        with monkeypatch.context() as patch:
+            patch.setattr(supervisor, "_next_job", lambda: None)
+            submit_and_await_slot()
+            read = reader.submit(calling(pids, "read"), readonly=True)
+            until(lambda: supervisor._reads)
+            for _ in range(2):
+                submit_and_await_slot()
+        assert call(here, pids, "count") == 1
+        assert len(read.result(PATIENCE_S)) == 1
 
 
 def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(here: Members) -> None:

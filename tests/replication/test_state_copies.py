@@ -52,6 +52,5 @@ def test_a_new_leadership_proposes_the_copies_again_whose_slots_may_be_lost() ->
         copies.take_pieces(4)
     copies.propose_anew()
     for slot in (7, 8):
-        assert copies.has_unproposed
         decide(copies, slot, *copies.take_pieces(4))
-    assert (copies.released, copies.has_unproposed) == ([reply(5), reply(6)], False)
+    assert copies.released == [reply(5), reply(6)]

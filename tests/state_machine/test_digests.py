@@ -208,7 +208,7 @@ def test_only_another_reply_with_another_state_is_a_contradiction(
     [
         lambda odd: {*range(100_000), odd},
         lambda odd: {Model(number=number) for number in (*range(5_000), odd)},
-        lambda odd: {"oldest": [odd], **dict.fromkeys(range(100_000))},
+        lambda odd: {-1: [odd], **dict.fromkeys(range(100_000))},
         lambda odd: [*range(100_000), {"deep": Model(number=odd)}, *range(100_000)],
     ],
     ids=["set", "set of objects", "dict", "list"],

@@ -127,7 +127,8 @@ def test_a_large_object_has_a_warning_while_it_waits_and_for_good_after_its_seco
         for _ in range(2):  # Another leader may log the same difference again.
             assert (leader.differ(box, repairs=False), leader.notes) == ((), warning)
         assert leader.applied.unrepaired == ((box, LARGE),)
-        assert (leader.decide(repairs=(box,)), leader.applied.unrepaired) == ((box,), ())
+        assert leader.decide(repairs=(box,)) == (box,)
+        assert leader.machine.state.unrepaired == {}
         assert (leader.copies_calls_of(box), leader.notes) == (False, notes_after_repair)
     leader.send(calling(box, "fail"))
     assert leader.applied.raised == [], "it may raise on one replica only"
