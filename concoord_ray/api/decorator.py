@@ -125,24 +125,15 @@ _OURS = f"{__name__.partition('.')[0]}."
 _warned: WeakSet[type] = WeakSet()
 
 
-class _Copying(NamedTuple):
-    """The fields of ``Create`` and ``Upgrade`` by which a class begins replicated by state."""
-
-    by_state: bool = False
-    suspicion: str = ""
-
-
-_NO_COPYING = _Copying()
-
-
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
 
-    def __init__(self, cls: type[Any], copying: _Copying = _NO_COPYING, /, **options: Any) -> None:
+    def __init__(self, cls: type[Any], replicate: str = "auto", /, **options: Any) -> None:
         warning = check_class_options(cls, options, Options.__annotations__)
         if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
             _warn(warning, UserWarning)
-        self._cls, self._copying = cls, copying
+        self._cls = cls
+        self._replicate = replicate
         #: The options that were given.
         self.chosen = options
         name, namespace, lifetime = map(options.get, ("name", "namespace", "lifetime"))
@@ -172,7 +163,7 @@ class ReplicatedClass(Generic[P, H_co]):
         chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
         if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
-        return ReplicatedClass(self._cls, self._copying, **chosen)
+        return ReplicatedClass(self._cls, self._replicate, **chosen)
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Create an object, and return its handle.
@@ -311,7 +302,7 @@ class ReplicatedClass(Generic[P, H_co]):
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(own_job(), site.file, site.line),
             ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
-            **self._copying._asdict(),
+            by_state=self._replicate == "state",
         )
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
@@ -417,15 +408,16 @@ def _location(cls: type) -> str:
 class _Attribute(OnClass):
     """One of the attributes ``remote``, ``options``, ``aio``, ``keyed`` and ``__wrapped__`` of a decorated class."""
 
-    def __init__(self, cls: type, name: str, options: Mapping[str, Any], copying: _Copying) -> None:
+    def __init__(self, cls: type, name: str, options: Mapping[str, Any], replicate: str) -> None:
         super().__init__(cls, name)
-        self._options, self._copying = options, copying
+        self._options = options
+        self._replicate = replicate
 
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None and vars(owner).get(self.name) is self:
             if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
                 raise AttributeError("inspect would take the class for a wrapper, and look at something else")
-            return getattr(ReplicatedClass[..., Handle[Any]](owner, self._copying, **self._options), self.name)
+            return getattr(ReplicatedClass[..., Handle[Any]](owner, self._replicate, **self._options), self.name)
         return self.of_class(instance, owner)
 
 
@@ -637,14 +629,13 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
         if replicate not in ("auto", "state"):
             raise ConfigurationError(f'replicate={replicate!r}: use "auto" or "state".')
         _check(decorated, determinism)
-        copying = _Copying(replicate == "state")
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
         for attribute, member in list(vars(decorated).items()):
             if replicable(member) is not member:
                 setattr(decorated, attribute, replicable(member))
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
-            setattr(decorated, attribute, _Attribute(decorated, attribute, options, copying))
+            setattr(decorated, attribute, _Attribute(decorated, attribute, options, replicate))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
         return decorated
 
@@ -686,9 +677,12 @@ def upgrade(
     results than their callers got. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
     """
     decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), _Attribute) else cls
-    chosen, copying = {}, _NO_COPYING
+    chosen = {}
+    replicate = "auto"
     if isinstance(decorated, ReplicatedClass):
-        cls, chosen, copying = decorated._cls, decorated.chosen, decorated._copying
+        cls = decorated._cls
+        chosen = decorated.chosen
+        replicate = decorated._replicate
     elif isinstance(cls, type):
         _check(cls, "refuse")
     classes = tuple(classes)
@@ -705,7 +699,7 @@ def upgrade(
     object_id = handle.concoord_info().object_id
     methods = with_call_order(cls, methods, chosen)
     command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
-    command = msgspec.structs.replace(command, **copying._asdict())
+    command = msgspec.structs.replace(command, by_state=replicate == "state")
     if isinstance(handle, SpreadHandle):
         _upgrade_shards(handle, command)
     else:
