@@ -124,5 +124,6 @@ class QuarantineProposer:
             return fault
         has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
         # These show it even if no call has followed.
-        has_run |= any(result.slot >= fault.slot for batch in later for result in (*batch.digests, *batch.copies))
+        has_run |= any(digests.slot >= fault.slot for batch in later for digests in batch.digests)
+        has_run |= any(copy.slot >= fault.slot for batch in later for copy in batch.copies)
         return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)
