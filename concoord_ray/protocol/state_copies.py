@@ -38,7 +38,7 @@ class CopyChain:
         self._next: dict[bytes, tuple[int, StateCopy]] = {}
         #: The data of incomplete copies, by slot and checksum, and then by offset.
         self._pieces: dict[tuple[int, bytes], dict[int, bytes]] = {}
-        #: By object id, the last slot that has logged a difference of it, and so promised a copy.
+        #: By object id, the last slot that has logged a difference of it, and left its repair for later.
         self.promised: dict[int, int] = {}
 
     @property
@@ -50,7 +50,8 @@ class CopyChain:
         """Read the next decided batch."""
         self.complete_below = max(self.complete_below, batch.copied_below)
         for fault in batch.differences:
-            self.promised[fault.objects[0]] = slot
+            if fault.objects[0] not in batch.repairs:
+                self.promised[fault.objects[0]] = slot
         for piece in batch.copies:
             pieces = self._pieces.setdefault((piece.slot, piece.checksum), {})
             pieces[piece.offset] = piece.data

@@ -180,15 +180,19 @@ class AntiEntropy:
         self.copies.propose_anew()
 
     def receive(self, report: Differences, replica: Replica) -> None:
-        """Handle a follower's report. It does not count before the follower has executed earlier leaders' repairs."""
-        if replica.is_leader and not self.differences:
-            self._examinations.add(report.replies, report.slot)
-            has_caught_up = report.slot >= replica.leader.adopted_below
-            for fault in report.states:
-                if may_be_repaired(fault):  # The follower cannot get any further without a copy.
-                    self._repairs.add(fault, fault.slot)
-                elif has_caught_up:  # It has taken a slot's copy once it is past the slot that carries that.
-                    self._repairs.add(fault, report.slot - 2)
+        """Handle a follower's report, if this replica leads and its own state is known to be good.
+
+        After a restart all replicas may fail alike in the replay, as for a broken library. That is no difference.
+        """
+        adopted_below = replica.leader.adopted_below
+        if not replica.is_leader or self.differences or replica.truncation.applied_slot < adopted_below:
+            return
+        self._examinations.add(report.replies, report.slot)
+        for fault in report.states:
+            if may_be_repaired(fault):  # The follower cannot get any further without a copy.
+                self._repairs.add(fault, fault.slot)
+            elif report.slot >= adopted_below:  # Otherwise an earlier leader's repair may lie ahead of the follower.
+                self._repairs.add(fault, report.slot - 2)  # The copy of a slot comes in the next one at the earliest.
 
     def repair_own(self, faults: Iterable[FaultRecord], replica: Replica) -> None:
         """Make this leader's state the ensemble's, for objects in which it differs from an earlier leader's."""
