@@ -64,9 +64,11 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
+from concoord_ray.coroutines.checks import async_functions, refusals
 from concoord_ray.errors import (
     ConfigurationError,
     NoSuchObject,
+    NotDeterministic,
     OutcomeUnknown,
     Overloaded,
     Quarantined,
@@ -87,6 +89,7 @@ from concoord_ray.pickling.code_versions import (
 )
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
 from concoord_ray.pickling.state import named, unloadable_variable
+from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.pickling.values import check_ensemble, encode, encode_class, family_keys
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import (
@@ -98,6 +101,7 @@ from concoord_ray.protocol.commands import (
     Keep,
     Keeping,
     Lookup,
+    MethodFlag,
     ObjectInfo,
     Upgrade,
     encode_message,
@@ -297,6 +301,7 @@ class ReplicatedClass(Generic[P, H_co]):
             given={} if self._name is None else default_texts(self._cls) | (texts or {}),
             about=described.about,
             is_family=is_family,
+            uses_asyncio=described.uses_asyncio,
             family_keys=family_keys(used),
             idle_ttl_s=self._idle_ttl_s,
             ensembles=ensembles if len(ensembles) > 1 else (),
@@ -351,6 +356,7 @@ class _EncodedClass(NamedTuple):
     encoded: bytes
     methods: dict[str, int]
     about: About
+    uses_asyncio: bool
 
 
 _last_encoded: WeakKeyDictionary[type, _EncodedClass] = WeakKeyDictionary()
@@ -362,6 +368,8 @@ def _encoded_class(cls: type) -> _EncodedClass:
     encoded, last = encode_class(cls), _last_encoded.get(cls)
     if last is None or last.encoded != encoded:
         methods = method_flags(cls)
+        if uses_asyncio := _uses_asyncio(cls):  # It may have no async method, and yet start a task.
+            methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
         if goes_by_value(cls):
             read_again(cls)
             encoded = encode_class(cls)
@@ -375,7 +383,9 @@ def _encoded_class(cls: type) -> _EncodedClass:
             )
         else:  # A handle looks up the docstrings of this package's own classes locally.
             about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
-        last = _last_encoded[cls] = _EncodedClass(encoded, methods, with_declarations(about, cls, methods))
+        last = _last_encoded[cls] = _EncodedClass(
+            encoded, methods, with_declarations(about, cls, methods), uses_asyncio
+        )
     return last
 
 
@@ -628,9 +638,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
         ReplicatedClass(decorated, **options)  # Checks the options.
         if replicate not in ("auto", "state"):
             raise ConfigurationError(f'replicate={replicate!r}: use "auto" or "state".')
-        _check(decorated, determinism)
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
+        _check(decorated, determinism)
         for attribute, member in list(vars(decorated).items()):
             if replicable(member) is not member:
                 setattr(decorated, attribute, replicable(member))
@@ -646,7 +656,21 @@ def _check(cls: type, determinism: Determinism) -> None:
     methods = method_flags(cls)
     check_names(cls, methods)
     check_methods(cls, methods)
+    _check_async(cls, determinism)
     check(cls, methods, determinism)
+
+
+def _uses_asyncio(cls: type) -> bool:
+    return not cls.__module__.startswith(_OURS) and not {"asyncio", "_asyncio"}.isdisjoint(required_packages(cls))
+
+
+def _check_async(cls: type, determinism: Determinism) -> None:
+    """Attach their source to a class's async functions, and raise NotDeterministic for an await that cannot work."""
+    found = async_functions(cls, goes_by_value)
+    for function in found:  # The file may be edited before the class is sent, or Ray may take it to another node.
+        function.__code__ = with_source(function.__code__)
+    if found and determinism == "refuse" and (told := list(refusals(found, uses_asyncio=_uses_asyncio(cls)))):
+        raise NotDeterministic("\n".join(told))
 
 
 def upgrade(
@@ -666,6 +690,9 @@ def upgrade(
     kept for the quarantined object (see ``resume``), they are executed with the new class.
 
     A family is upgraded as a whole: ``migrate`` runs for the object of each key, and later keys get the new class.
+
+    A suspended call or task goes on if its async functions are unchanged. The others get CancelledError at their await,
+    and EditedClassWarning lists them. An upgrade to another version of Python cancels all of them.
 
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.
@@ -694,12 +721,12 @@ def upgrade(
     handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
     if handle.concoord_info().key_text:
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
-    others, (encoded, methods, about) = _by_id(classes), _encoded_class(cls)
+    others, (encoded, methods, about, uses_asyncio) = _by_id(classes), _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     object_id = handle.concoord_info().object_id
     methods = with_call_order(cls, methods, chosen)
     command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
-    command = msgspec.structs.replace(command, by_state=replicate == "state")
+    command = msgspec.structs.replace(command, by_state=replicate == "state", uses_asyncio=uses_asyncio)
     if isinstance(handle, SpreadHandle):
         _upgrade_shards(handle, command)
     else:
@@ -753,13 +780,23 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
     spares = _own_versions(place for place in stored if package_of(place) == package)
     while True:
         try:
-            info: ObjectInfo = client.call(msgspec.structs.replace(command, spares=spares))
-            return info
+            return _upgraded(client.call(msgspec.structs.replace(command, spares=spares, lists_cancelled=True)))
         except OtherPython as error:
             missing = _own_versions([error.full_name])
             if missing.keys() <= spares.keys():
                 raise
             spares.update(missing)
+
+
+def _upgraded(answer: Any) -> ObjectInfo:
+    """Return the ``ObjectInfo`` in the answer to an upgrade, and warn of the tasks that the upgrade has cancelled."""
+    info: ObjectInfo
+    info, cancelled = answer if type(answer) is tuple else (answer, {})  # Release 0.4.0 has no tasks.
+    if cancelled:
+        places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        text = f"The upgrade of {named(info)} has cancelled the calls and tasks that were suspended in changed code"
+        _warn(f"{text}: {places}. To start a task again, call a method that does so.", EditedClassWarning)
+    return info
 
 
 def confirm_upgrade(client: Client, info: ObjectInfo) -> None:

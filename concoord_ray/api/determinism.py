@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import builtins
 import dis
-import inspect
 import logging
 import os
 import sys
@@ -91,7 +90,7 @@ class Rule(NamedTuple):
     can_run: bool = True
 
 
-_LATER = "use concoord.call_later(seconds, self.method), and let callers wait by @concoord.when or concoord.RateLimiter"
+_LATER = "await asyncio.sleep(seconds) in an async method, or use concoord.call_later(seconds, self.method)"
 
 # fmt: off
 _SEEDS = Rule("seeds a global generator, which has a new seed in each call",
@@ -105,15 +104,15 @@ _RULES = (
     Rule("creates an id that depends on its machine or process", "use uuid.uuid4()", "uuid: uuid1 uuid6 uuid7 getnode"),
     Rule("draws a different seed on each replica", "remove it: each call begins with a new seed", "torch: seed"),
     Rule("blocks every call of the ensemble", _LATER, "time: sleep"),
-    Rule("sleeps or sets a timer in its own process", _LATER, "asyncio: sleep; threading: Timer", can_run=False),
+    Rule("sleeps or sets a timer in its own process", _LATER, "threading: Timer", can_run=False),
     Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
          "callers hold it between calls, give them a concoord.Lock.remote()",
-         "asyncio: Lock; multiprocessing: Lock RLock", can_run=False),
+         "multiprocessing: Lock RLock", can_run=False),
     *(Rule("uses a synchronization primitive of its own process",
            f"keep a concoord_ray.threadingobject.D{name} instead, mark the method that waits @concoord.blocking, and "
            f"end it with 'return self.<attribute>.{waits}()', without await; or give callers a "
            f"concoord.{name}.remote(...)",
-           f"threading: {name}; asyncio: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
+           f"threading: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
       for names, waits in (("Semaphore BoundedSemaphore", "acquire"), ("Event Condition Barrier", "wait"),
                            ("Queue LifoQueue PriorityQueue", "get")) for name in names.split()),
     Rule("ends its actor", "write concoord.delete(handle) in the caller", "ray.actor: exit_actor", can_run=False),
@@ -124,7 +123,9 @@ _RULES = (
     Rule("uses threads, processes or an event loop",
          "start work in the caller, or by concoord.call_later(seconds, self.method)", """
         threading: -Lock -RLock *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor;
-        concurrent.futures.process: ProcessPoolExecutor; asyncio: -iscoroutine -iscoroutinefunction *;
+        concurrent.futures.process: ProcessPoolExecutor;
+        asyncio: all_tasks create_subprocess_exec create_subprocess_shell new_event_loop open_connection run
+        run_coroutine_threadsafe start_server to_thread wrap_future;
         queue: SimpleQueue; signal: signal alarm setitimer"""),
     Rule("does input or output", "do it in the caller, and pass the result as an argument", """
         builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
@@ -146,8 +147,6 @@ _RULES = (
         torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False),
     _SEEDS,
 )
-_AWAITS = Rule("awaits, and replicated methods have no event loop",
-               "await in the caller, or put @concoord.when(lambda self: ...) above the method", can_run=False)
 _NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
 _REMOTE = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
 _SHARED = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
@@ -401,16 +400,9 @@ class _FunctionScan:
         elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR" and is_shared:  # As in ``Shop.sold += 1``.
             self._note(step, f".{following.argument} = ...", _SHARED)
         elif step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and type(owner) is not _Self:
-            if step.op == "LOAD_METHOD" or type(owner).__name__ == "RemoteFunction":
+            is_called = step.op == "LOAD_METHOD" or type(owner).__name__ == "RemoteFunction"
+            if is_called:
                 self._note(step, ".remote()", _REMOTE)
-        elif step.op == "GET_AWAITABLE" and not self._names_a_coroutine_function():
-            self._note(step, "await", _AWAITS)
-
-    def _names_a_coroutine_function(self) -> bool:
-        owners = [value for value in self._values if type(value) is _Self]
-        members = [static(owner.mro, name)[1] for owner in owners for name in self._code.co_names]
-        named = (function for value in (*self._values, *members) if callable(value) for function in functions(value))
-        return any(inspect.iscoroutinefunction(function) and self._scan.is_users(function) for function in named)
 
     def _note(self, step: _Instruction, what: str, rule: Rule) -> None:
         finding = Finding(self._scan.method, self._code.co_filename, step.line, what, rule)

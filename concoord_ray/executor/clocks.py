@@ -19,10 +19,9 @@ from typing import Any
 
 from concoord_ray.executor.sandbox_scope import calling_code
 from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
+from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.runtime.context import CallContext
 
-#: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.
-_UPTIME_NS = 10**15
 _UTC = timezone.utc
 _from_timestamp = vars(datetime)["fromtimestamp"]
 
@@ -38,8 +37,8 @@ def _gmtime(call: CallContext, real: Any, seconds: float | None = None, /) -> An
 _TIME: dict[str, Callable[..., Any]] = {
     "time": lambda call, _: call.wall_ns / 1e9,
     "time_ns": lambda call, _: call.wall_ns,
-    **dict.fromkeys(("monotonic", "perf_counter"), lambda call, _: (call.monotonic_ns + _UPTIME_NS) / 1e9),
-    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda call, _: call.monotonic_ns + _UPTIME_NS),
+    **dict.fromkeys(("monotonic", "perf_counter"), lambda call, _: (call.monotonic_ns + UPTIME_NS) / 1e9),
+    **dict.fromkeys(("monotonic_ns", "perf_counter_ns"), lambda call, _: call.monotonic_ns + UPTIME_NS),
     "gmtime": _gmtime,
     "localtime": lambda call, _, seconds=None: _in_utc(call, seconds),
     "ctime": lambda call, _, seconds=None: time.asctime(_in_utc(call, seconds)),

@@ -17,9 +17,9 @@ from functools import wraps
 from types import FrameType
 from typing import Any
 
+from concoord_ray.coroutines.source import has_source
 from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
-from concoord_ray.pickling.tracebacks import has_source
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects

@@ -9,6 +9,7 @@ from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from concoord_ray.pickling.cloudpickle_private import global_names
+from concoord_ray.runtime.methods import nested_code
 
 #: Methods that change a list, set, dict or deque.
 _CHANGING = frozenset(
@@ -51,14 +52,6 @@ def bind(function: FunctionType, name: str, value: Any) -> None:
     else:
         at = code.co_varnames.index(name) - code.co_argcount + len(defaults)
         function.__defaults__ = (*defaults[:at], value, *defaults[at + 1 :])
-
-
-def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from nested_code(constant)
 
 
 def imported_by(code: CodeType) -> Iterator[str]:

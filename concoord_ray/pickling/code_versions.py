@@ -49,14 +49,14 @@ from weakref import WeakKeyDictionary
 
 import cloudpickle
 
-from concoord_ray.pickling.bytecode import changed_by, imported_by, nested_code, variables_of
+from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.cloudpickle_private import pickles_by_value
 from concoord_ray.pickling.digest import PLAIN, digest
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, executing
-from concoord_ray.runtime.methods import without_additions
+from concoord_ray.runtime.methods import nested_code, without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity
 
 LruCache: type = type(functools.lru_cache(len))

@@ -23,13 +23,16 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from concoord_ray import coroutines
+from concoord_ray.coroutines.source import has_async_code, is_imported
 from concoord_ray.pickling import thread_locks
 from concoord_ray.pickling.aliasing import Memories, reducers
 from concoord_ray.pickling.class_resolution import ClassTable
-from concoord_ray.pickling.cloudpickle_private import REDUCERS
+from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, with_bytecode
 from concoord_ray.pickling.code_versions import Version, fields_of, sent_version
 from concoord_ray.pickling.digest import PLAIN
 from concoord_ray.pickling.paths import came_by_value, parts_of, path_to, variables_used_by
+from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.pickling.values import SENT_WITH_CLASS, CodePickler, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo
@@ -89,9 +92,21 @@ class StatePickler(CodePickler):
         kind = type(obj)
         if kind in self._ordinary:
             return NotImplemented
+        if kind is FunctionType and (by_name := coroutines.reducer_of(obj)) is not None:
+            return by_name(obj)
         reduced = super().reducer_override(obj)
-        if kind not in self.dispatch_table and (reducer := self._memories.reducer_of(kind)) is not None:
-            self.dispatch_table[kind] = reducer
+        if kind not in self.dispatch_table:
+            reducer = self._memories.reducer_of(kind) or coroutines.reducer_of(obj)
+            if reducer is not None:
+                self.dispatch_table[kind] = reducer
+        return reduced
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        reduced = super()._reduce_code(obj)
+        # This process has imported the function, but stores it by value. So the one that restores it has no file.
+        if copies_function(reduced) and is_imported(obj.__globals__) and has_async_code(obj.__code__):
+            return with_bytecode(reduced, with_source(obj.__code__))
         return reduced
 
     @override

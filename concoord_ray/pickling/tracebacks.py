@@ -16,10 +16,9 @@ from pathlib import PurePath
 from types import CodeType, FrameType
 from typing import Any
 
+from concoord_ray.coroutines.source import MARK, has_source, read_source
 from concoord_ray.protocol.tags import PACKAGE
 
-#: Identifies the constant that ``with_source`` attaches to bytecode: ``(_MARK, ((line number, text), ...))``.
-_MARK = "concoord source"
 #: The frames of these packages are shown although they are ours: their functions are the methods that users call.
 _SHOWN_PACKAGES = (f"{PACKAGE}.objects.", f"{PACKAGE}.classic.")
 
@@ -36,13 +35,8 @@ def _with_source(code: CodeType, file: str) -> CodeType:
     numbers = sorted({number for _, _, number in code.co_lines() if number})
     lines = tuple((number, linecache.getline(file, number).strip()) for number in numbers)
     constants = (with_source(each) if type(each) is CodeType else each for each in code.co_consts)
-    return code.replace(co_consts=(*constants, (_MARK, lines)))
-
-
-def has_source(code: CodeType) -> bool:
-    """Return whether source lines are attached to bytecode."""
-    last = code.co_consts[-1] if code.co_consts else None
-    return type(last) is tuple and len(last) == 2 and type(last[0]) is str and last[0] == _MARK
+    whole = read_source(code)  # Replicas compile an async function again.
+    return code.replace(co_consts=(*constants, (MARK, lines) if whole is None else whole.as_constant()))
 
 
 def own_constants(code: CodeType) -> tuple[Any, ...]:

@@ -36,6 +36,7 @@ import cloudpickle
 import msgspec
 from typing_extensions import override
 
+from concoord_ray.coroutines.source import has_source
 from concoord_ray.pickling import actor_handles, random_generators, thread_locks
 from concoord_ray.pickling.aliasing import reduce_cell, set_attributes, with_attributes
 from concoord_ray.pickling.cloudpickle_private import (
@@ -75,7 +76,7 @@ from concoord_ray.pickling.code_versions import (
 from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
 from concoord_ray.pickling.paths import where_used
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
-from concoord_ray.pickling.tracebacks import has_source, with_source
+from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.families import FamilyKey

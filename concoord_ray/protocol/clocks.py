@@ -17,6 +17,8 @@ from typing import NamedTuple
 SKEW_NS = 1_000_000_000
 #: The least time between two calls: the resolution of ``datetime``.
 TICK_NS = 1000
+#: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.
+UPTIME_NS = 10**15
 
 
 class Clocks(NamedTuple):

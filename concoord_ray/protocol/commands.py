@@ -236,6 +236,10 @@ class MethodFlag(IntFlag):
     BY_RECEIPT = 1024
     #: Leaves a line in the leader's log, which names the call's site.
     AUDITED = 2048
+    #: Belongs to a class with async code, and so runs with an event loop (``coroutines``).
+    ON_LOOP = 4096
+    #: Is async, and has an await. It may have effects before it waits, and goes on if its caller dies.
+    SUSPENDS = 8192
     #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same of these, or none.
     OUT_OF_ORDER = 1 << 14
     IN_ORDER = 1 << 15
@@ -433,6 +437,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     by_state: bool = False
     #: Ignored. Callers of 0.4.0 send it, so the position is taken.
     suspicion: str = ""
+    #: Whether the class needs an event loop, which ensembles of release 0.4.0 do not have.
+    uses_asyncio: bool = False
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -468,6 +474,9 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     site: CallSite | None = None
     by_state: bool = False
     suspicion: str = ""
+    #: Whether the result is a pair instead: the ``ObjectInfo``, and the number of cancelled tasks by their await.
+    lists_cancelled: bool = False
+    uses_asyncio: bool = False
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):
@@ -483,6 +492,7 @@ class Delete(_Command, frozen=True, array_like=True, tag=5):
     site: CallSite | None = None
 
 
+@stored("CallKey")
 class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The idempotency key of a call."""
 

@@ -43,6 +43,9 @@ class Addition(NamedTuple):
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
+    "Create.uses_asyncio": Addition("0.5.0", "A class that uses asyncio"),
+    "Upgrade.uses_asyncio": Addition("0.5.0", "A class that uses asyncio"),
+    "Upgrade.lists_cancelled": Addition("0.5.0", ""),
     "OpenSession.shows_output": Addition("0.5.0", ""),
     "Reinstate.modes": Addition("0.5.0", ""),
 }

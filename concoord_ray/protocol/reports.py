@@ -70,7 +70,7 @@ class Waiting:
     session: int
     owner: str
     for_s: float
-    #: The name that it gave when it began to wait, None if none.
+    #: The name that it gave when it began to wait, None if none. For an async method, the line of its await.
     name: str | None = None
     #: The method called.
     method: str = ""

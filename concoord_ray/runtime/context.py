@@ -20,7 +20,7 @@ from typing_extensions import override
 
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.commands import Call, CallKey
 from concoord_ray.protocol.families import key_of
 from concoord_ray.protocol.tags import stored
 
@@ -311,7 +311,15 @@ class Primitive:
         return False
 
     def _gone(self, waiter: Waiter) -> None:
-        """Handle a waiter that left the queue because its call was cancelled or its session ended."""
+        """Handle a waiter that left the queue because its call was cancelled."""
+
+    def _abandoned(self, waiter: Waiter) -> None:
+        """Handle a waiter that left the queue because its session ended."""
+        self._gone(waiter)
+
+    def _label_of(self, waiter: Waiter) -> str | None:
+        """Return the name that reports show for a waiter whose caller has given none."""
+        return None
 
     def _would_hold(self, waiter: Waiter) -> bool:
         """Return whether the waiter's call waits to acquire something that must be released later, such as a lock.
@@ -509,6 +517,18 @@ class Effects(Protocol):
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Answer the call of a waiter that was taken out of its queue."""
 
+    def tasks_of(self, object_id: int) -> Any:
+        """Return the ``coroutines.tasks.Tasks`` of an object. Those of a deleted object have ended."""
+
+    def schedule(self, callback: Any) -> None:
+        """Have a ``coroutines.loop.Callback`` run before the next command."""
+
+    def run_callbacks(self) -> None:
+        """Run the callbacks that are scheduled, now."""
+
+    def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
+        """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
+
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         """Record a grant to a call.
 
@@ -599,6 +619,7 @@ class ReadOnlyEffects(Effects):
     parked = _refusal("block")
     settings_changed = has_idle_ttl = audit = _refusal("change its object")
     waits = answer = _refusal("wake a waiting call")
+    tasks_of = schedule = run_callbacks = store_result = _refusal("wait, start a task or wake one")
     granted = _refusal("be granted anything")
     holds = _refusal("hold anything")
     holds_no_more = released = _refusal("release anything")

@@ -42,7 +42,8 @@ def waiter_report(waiter: Waiter) -> Waiting:
     owner, effects = waiter.owner, current().effects
     for_s = (effects.time_ns - waiter.parked_at_ns) / 1e9
     process, site = effects.describe(waiter.session), owner.site or _UNKNOWN
-    label, how = shortened(owner.label), (site.is_blocked, waiter.has_timeout)
+    label = shortened(owner.label) or waiter.primitive._label_of(waiter)
+    how = site.is_blocked, waiter.has_timeout
     return Waiting(process, waiter.session, owner.name, for_s, label, waiter.method, *_where(site), *how)
 
 

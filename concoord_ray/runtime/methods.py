@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod, wraps
-from types import CoroutineType, FunctionType, MethodType
+from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from concoord_ray.errors import ConfigurationError, IdempotencyError
@@ -41,6 +42,7 @@ _FLAGS = {
     _BY_RECEIPT: MethodFlag.BY_RECEIPT,
     _AUDITED: MethodFlag.AUDITED,
 }
+_AWAITING = frozenset({dis.opmap["GET_AWAITABLE"], dis.opmap["GET_ANEXT"]})
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
@@ -119,6 +121,14 @@ def functions(obj: Any) -> Iterator[FunctionType]:
         if wrapped is not None and wrapped is not obj:
             yield from functions(wrapped)
         yield obj
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
+    yield code
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from nested_code(constant)
 
 
 def readonly(method: _F) -> _F:
@@ -401,9 +411,14 @@ def completed(coroutine: Any) -> Any:
         return end.value
     coroutine.close()
     raise TypeError(
-        f"{coroutine.__qualname__} awaits something that is not ready, and replicated methods have no event loop. It "
-        f"has run up to there. Await in the caller, or let the call wait by @concoord.when(guard)."
+        f"{coroutine.__qualname__} awaits something that is not ready, but a @readonly method, a guard or the callback "
+        f"of concoord.call_later cannot wait. It has run up to there. Await in a method that is not @readonly."
     )
+
+
+def can_suspend(code: CodeType) -> bool:
+    """Return whether bytecode has an ``await``, an ``async with`` or an ``async for``."""
+    return not _AWAITING.isdisjoint(code.co_code[::2])
 
 
 def guard_of(method: Callable[..., Any]) -> Guard:
@@ -416,14 +431,16 @@ def method_flags(cls: type) -> dict[str, int]:
     """Return the flags of a class's public methods, properties and ``OPERATORS``, by name.
 
     A class with ``acquire`` and ``release`` is treated as a lock, so these two methods need no ``@takes`` or
-    ``@gives_back``.
+    ``@gives_back``. That does not hold if ``acquire`` is an async method that waits, since it works as in Ray then.
     """
     methods: dict[str, int] = {}
+    members = (own_attribute(cls, name) for name in dir(cls))
+    has_async = any(inspect.iscoroutinefunction(it) for member in members for it in _functions_of(member))
     for name in dir(cls):
         if name.startswith("_") and name not in OPERATORS:
             continue
         attribute = own_attribute(cls, name)
-        flags = MethodFlag.PLAIN
+        flags = MethodFlag.ON_LOOP if has_async else MethodFlag.PLAIN
         if getter(attribute) is not attribute:
             flags |= MethodFlag.PROPERTY
             attribute = getter(attribute)
@@ -434,11 +451,13 @@ def method_flags(cls: type) -> dict[str, int]:
         for mark, flag in _FLAGS.items():
             if getattr(attribute, mark, False) is not False:
                 flags |= flag
+        if not flags & MethodFlag.READONLY and any(can_suspend(it.__code__) for it in _functions_of(attribute)):
+            flags |= MethodFlag.SUSPENDS | MethodFlag.PARKS
         methods[name] = int(flags)
     for take, give_back in (("acquire", "release"), ("__enter__", "__exit__")):
-        if take in methods and give_back in methods:
+        if take in methods and give_back in methods and not methods[take] & MethodFlag.SUSPENDS:
             methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
-            if not methods[give_back] & MethodFlag.GUARDED:  # A guarded method waits.
+            if not methods[give_back] & (MethodFlag.GUARDED | MethodFlag.SUSPENDS):  # Such a method waits.
                 methods[give_back] |= int(MethodFlag.GIVES_BACK)
     for name, each in methods.items():
         if each & MethodFlag.GIVES_BACK:  # It does not wait, even if it takes ``_concoord_command``.
@@ -446,11 +465,20 @@ def method_flags(cls: type) -> dict[str, int]:
     return methods
 
 
+def _functions_of(member: Any) -> Iterator[FunctionType]:
+    """Yield the ``functions`` of a class's member, and those in their closures: not every decorator uses ``wraps``."""
+    if isinstance(member, (FunctionType, MethodType, partial)):
+        for function in functions(member):
+            yield function
+            cells = (cell for cell in function.__closure__ or () if cell != CellType())
+            yield from (cell.cell_contents for cell in cells if type(cell.cell_contents) is FunctionType)
+
+
 def key_refusal(method: str, flags: int) -> IdempotencyError | None:
     """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
     if flags & MethodFlag.TAKES:
         why = "it takes something for its caller, which a later caller with the same key would not hold"
-    elif flags & MethodFlag.PARKS and not flags & MethodFlag.UNDOABLE:
+    elif flags & MethodFlag.PARKS and not flags & (MethodFlag.UNDOABLE | MethodFlag.SUSPENDS):
         why = "it may wait, and its call ends when the caller does"
     else:
         return None

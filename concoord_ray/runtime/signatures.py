@@ -112,11 +112,13 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
     """Return, by method name, the parameters that limit how long a call of a blocking method waits.
 
     A method is included if it has a parameter ``timeout``, ``blocking`` or ``block``, or its name ends in ``_nowait``.
-    Methods with a ``@when`` guard are left out, since their arguments do not limit the wait for the guard.
+    Methods with a ``@when`` guard are left out, since their arguments do not limit the wait for the guard. So are
+    async methods, in which such a parameter may mean anything.
     """
     found = {}
     for name, flags in methods.items():
-        may_wait = flags & (MethodFlag.PARKS | MethodFlag.GUARDED | MethodFlag.IN_CALLER) == MethodFlag.PARKS
+        left_out = MethodFlag.GUARDED | MethodFlag.IN_CALLER | MethodFlag.SUSPENDS
+        may_wait = flags & (MethodFlag.PARKS | left_out) == MethodFlag.PARKS
         if not may_wait or (signature := callers_signature(cls, name)) is None:
             continue
         defaults = {each.name: each.default for each in signature.parameters.values()}

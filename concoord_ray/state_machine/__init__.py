@@ -9,6 +9,7 @@ Each module imports only from those below it:
 - ``idempotent_calls``: executes a call with an idempotency key once.
 - ``families``: creates the objects for the keys that a command needs.
 - ``lifecycle``: creates, upgrades and deletes objects.
+- ``async_calls``: runs the callbacks of the event loop, and carries tasks over an upgrade.
 - ``quarantine``: applies the log's records of faults in user code.
 - ``quarantine_modes``: suspends an object or freezes a whole group, and undoes that.
 - ``snapshot``: turns the state into bytes, and back.

@@ -20,6 +20,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray import coroutines
 from concoord_ray.config import Config
 from concoord_ray.errors import (
     CallCancelled,
@@ -37,6 +38,7 @@ from concoord_ray.protocol.commands import (
     PLAIN,
     RAISES_IN_REPLAY,
     REFUSED,
+    CallKey,
     Cancel,
     CancelResult,
     Entry,
@@ -64,7 +66,7 @@ from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, TableEffects, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
-from concoord_ray.state_machine.tables.object_table import ObjectTable, raised, refuse, run, value
+from concoord_ray.state_machine.tables.object_table import ObjectTable, loop_for, raised, refuse, run, value
 from concoord_ray.state_machine.tables.sessions import Answer, RevocableGrant, Session, candidates, new_answer
 
 _CANCELLED = CallCancelled(
@@ -133,6 +135,12 @@ class Calls(TableEffects):
         #: Called in place of ``keep`` when a parked call that has an idempotency key is woken. ``IdempotentCalls`` sets
         #: it.
         self.keep_keyed: Callable[[WaitingKey, Answer], None]
+        #: Stores the answer to a call that has used up an idempotency key. ``IdempotentCalls`` sets it too.
+        self.store_keyed: Callable[[WaitingKey, CallKey, Answer], None]
+        #: The callbacks of the event loop that ``async_calls`` has to run before the next command.
+        self.ready: list[coroutines.Callback] = []
+        #: The function of ``async_calls`` that does so. ``StateMachine`` sets it.
+        self.callback_runner: Callable[[Calls], None]
         #: For this slot: how many random generators each object has asked for, by its id, and how many seeds were taken
         #: without a session, by entry and object.
         self.draws: dict[int | tuple[int, int], int] = {}
@@ -336,7 +344,7 @@ class Calls(TableEffects):
         self._tell_losing(session, scopes)
         state.ended_sessions.add(session)
         waiters = list(session.parked.values())
-        self.withdraw(waiters)
+        self.withdraw(waiters, is_abandoned=True)
         for waiter in waiters:
             expired = refuse(state.ended_sessions.error(session.id, waiter.seq))
             self.applied.replies.append(Reply(session.id, waiter.seq, expired.outcome, expired.payload))
@@ -452,11 +460,11 @@ class Calls(TableEffects):
                 if self._may_run(grant.primitive, "give_back"):
                     grant.primitive._give_back(grant.detail)
 
-    def withdraw(self, waiters: Collection[Waiter]) -> None:
+    def withdraw(self, waiters: Collection[Waiter], *, is_abandoned: bool = False) -> None:
         """Unpark waiters and remove them from their queues. This does not answer their calls.
 
         All waiters are removed before any primitive's ``_gone`` hook is called. Otherwise that primitive might grant
-        something to one of the waiters that are about to leave.
+        something to one of the waiters that are about to leave. ``is_abandoned`` means that their session has ended.
         """
         for waiter in waiters:
             self.unpark(self.state.sessions[waiter.session], waiter.seq)
@@ -464,7 +472,8 @@ class Calls(TableEffects):
         with entered(self.own_context()):
             for waiter in waiters:
                 if self._may_run(waiter.primitive, "gone"):
-                    waiter.primitive._gone(waiter)
+                    hook = waiter.primitive._abandoned if is_abandoned else waiter.primitive._gone
+                    hook(waiter)
 
     def _may_run(self, primitive: Primitive, hook: str) -> bool:
         """Return whether the group of a primitive still exists, so that one of its hooks may run.
@@ -541,8 +550,10 @@ class Calls(TableEffects):
                 note_run(self.state, object_id, alarm.primitive._name.rpartition(".")[2], self.marker.entry)
                 # The callback must not seem early to the call that has set the timer.
                 self.tick(object_id, max(0, alarm.primitive._lead_ns - self.lead_ns(object_id)))
-                if (error := run(self.own_context(), alarm.primitive._rings, (alarm,))) is not None:
-                    self._timer_raised(alarm.primitive, error)
+                with loop_for(record):
+                    error = run(self.own_context(), alarm.primitive._rings, (alarm,))
+                if error is not None:
+                    self.report_error(object_id, alarm.primitive._name, error)
                 self.tick(object_id)
         elif self._may_run(alarm.primitive, "rings"):
             alarm.primitive._rings(alarm)
@@ -559,16 +570,16 @@ class Calls(TableEffects):
         group = self.state.objects.group(object_id)
         return object_id if group is None else next(iter(group.objects))
 
-    def _timer_raised(self, timer: Timer, error: Answer) -> None:
-        """Record the exception of a timer's callback for ``inspect``, logging and the metrics. No caller gets it."""
-        self.note_error(timer.object_id, timer._name, error)
+    def report_error(self, object_id: int, name: str, error: Answer) -> None:
+        """Record the exception of a timer or a task for ``inspect``, logging and the metrics. No caller gets it."""
+        self.note_error(object_id, name, error)
         self.applied.timer_errors += 1
         text, now_s = error_text(error.payload)[-_TRACEBACK_CHARACTERS:], self.state.wall_ns / 1e9
-        record = self.state.objects.record(timer.object_id)
+        record = self.state.objects.record(object_id)
         last = None if record is None else record.timer_failure
         if last is None or last.traceback != text or abs(now_s - last.at_s) >= _LOG_AGAIN_S:
-            whose = f"the deleted object {timer.object_id}" if record is None else named(record.info)
-            self.applied.tracebacks.append((f"{timer._name} of {whose}", text))
+            whose = f"the deleted object {object_id}" if record is None else named(record.info)
+            self.applied.tracebacks.append((f"{name} of {whose}", text))
         if record is not None:
             record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, text)
 
@@ -760,6 +771,30 @@ class Calls(TableEffects):
             self.keep(session, waiter.seq, answer)
         else:
             self.keep_keyed(key, answer)
+
+    @override
+    def tasks_of(self, object_id: int) -> coroutines.Tasks:
+        record = self.state.objects.record(object_id)
+        if record is None:
+            ended = coroutines.Tasks(object_id)
+            ended.has_ended = True
+            return ended
+        if record.tasks is None:
+            record.tasks = coroutines.Tasks(object_id)
+        return record.tasks
+
+    @override
+    def schedule(self, callback: coroutines.Callback) -> None:
+        self.ready.append(callback)
+
+    @override
+    def run_callbacks(self) -> None:
+        self.callback_runner(self)
+
+    @override
+    def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
+        answer = raised(result.error) if type(result) is Raised else self.state.objects.result(object_id, result)
+        self.store_keyed(WaitingKey(0, 0, object_id, method, key), key, answer)
 
     @override
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:

@@ -6,6 +6,9 @@ answer stays true.
 Only an ``@undoable`` method, such as ``put``, may wait with a key, because it has no effect until it returns. Several
 calls may wait with one key, each with its own timeout. The first that returns uses the key up, and the others get its
 answer in the same step.
+
+An async method may have effects before it is suspended. So its key is taken from the start, and a repeat waits for the
+same task. The key gets the answer when the task ends, even if it is cancelled or has no caller any more.
 """
 
 from __future__ import annotations
@@ -13,18 +16,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from concoord_ray import coroutines
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag, Outcome
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
+from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.digests import note_run
 from concoord_ray.state_machine.quarantine_modes import keep_release
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
-from concoord_ray.state_machine.tables.object_table import FAMILY_METHODS, raised, refuse, value
+from concoord_ray.state_machine.tables.object_table import FAMILY_METHODS, raised, refuse, run, value
 from concoord_ray.state_machine.tables.sessions import Answer, Session
 
 #: Takes (session, seq, object id, method, result), and returns the call's answer. Returns None if the call is parked or
@@ -40,6 +44,7 @@ class IdempotentCalls:
         self._config = config
         self._finish = finish
         calls.keep_keyed = self._woken
+        calls.store_keyed = self._store
 
     def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer | None:
         """Return the answer that is stored for ``key``. If the key is new, execute the call; return None if it waits.
@@ -61,6 +66,9 @@ class IdempotentCalls:
             return self.read(session, seq, command)
         if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
             return refuse(error)
+        tasks = state.objects[command.object_id].tasks
+        if tasks is not None and key.text in tasks.keyed and state.objects.usable(command.object_id):
+            return self._wait_again(session, seq, command, key, tasks.keyed[key.text])
         n_keys = len(state.keys) + len(state.waiting_keys)
         if n_keys >= config.max_idempotency_keys and not state.waiting_keys.find(command.object_id, key.text):
             text = (
@@ -77,12 +85,30 @@ class IdempotentCalls:
         elif (executed := self._execute(session, seq, command, may_wait=is_undoable)) is not None:
             answer = executed
         else:
-            state.waiting_keys.add(WaitingKey(session.id, seq, command.object_id, command.method, key))
+            if (task := self._task_of(session.parked[seq])) is not None:
+                task.take_key(key)
+            else:
+                state.waiting_keys.add(WaitingKey(session.id, seq, command.object_id, command.method, key))
             return None
         is_declined = is_undoable and answer.outcome is Outcome.RAISED
         if answer.outcome is not REFUSED and not is_declined:
             self._store(command, key, answer)
         return answer
+
+    def _wait_again(
+        self, session: Session, seq: int, command: Call, key: CallKey, task: coroutines.CallTask
+    ) -> Answer | None:
+        """Let the repeat of an async call wait for the task of the first."""
+        if (refusal := _other_call(task.method, task.key.fingerprint, command.method, key)) is not None:
+            return refusal
+        context = CallContext(self._calls, session.id, seq, command.owner, command.object_id, command)
+        context.method = command.method
+        result = run(context, task.owner.park, (task,))
+        return self._finish(session, seq, command.object_id, command.method, result)
+
+    def _task_of(self, waiter: Waiter) -> coroutines.CallTask | None:
+        """Return the task for which a parked call waits; None if it waits in something else."""
+        return waiter.note if waiter.primitive is self._calls.state.objects[waiter.object_id].tasks else None
 
     def _would_leave_held(self, session: Session, command: Call, flags: int) -> bool:
         """Return whether a call is a release whose caller holds a grant in the object's group.
@@ -129,13 +155,8 @@ class IdempotentCalls:
             self._calls.keep(session, other.seq, self._answer_again(used, other, other.key))
 
     def _answer_again(self, used: UsedKey, command: Call | WaitingKey, key: CallKey) -> Answer:
-        if used.method != command.method or used.fingerprint != key.fingerprint:
-            other = "with other arguments" if used.method == command.method else f"and not of {command.method}"
-            text = (
-                f"The idempotency key {key.text!r} was used on this object for a call of {used.method}, {other}. This "
-                f"call was not executed. Give each operation a key of its own, and repeat a call with equal arguments."
-            )
-            return refuse(IdempotencyError(text))
+        if (refusal := _other_call(used.method, used.fingerprint, command.method, key)) is not None:
+            return refusal
         if used.payload is None:
             text = (
                 f"The call of {used.method} with the idempotency key {key.text!r} was executed earlier, and is not "
@@ -169,7 +190,7 @@ class IdempotentCalls:
         calls.is_idempotent = True
         result = calls.state.objects.call(context, command)
         calls.is_idempotent = False
-        if may_wait and result is PARKED and seq in session.parked:
+        if result is PARKED and seq in session.parked and (may_wait or self._task_of(session.parked[seq]) is not None):
             return None
         if seq in session.parked and type(result) is not Answer:
             calls.withdraw((session.parked[seq],))
@@ -181,6 +202,18 @@ class IdempotentCalls:
             result = _not_with_key(command.method, "took something for its caller, which was given back", "takes")
         answer = self._finish(session, seq, command.object_id, command.method, result) or session.answers[seq]
         return Answer(answer.outcome, answer.payload, output=answer.output)
+
+
+def _other_call(first_method: str, first_fingerprint: bytes, method: str, key: CallKey) -> Answer | None:
+    """Return the refusal for a call that is no repeat of the first call with its key; None if it is one."""
+    if first_method == method and first_fingerprint == key.fingerprint:
+        return None
+    other = "with other arguments" if first_method == method else f"and not of {method}"
+    text = (
+        f"The idempotency key {key.text!r} was used on this object for a call of {first_method}, {other}. This "
+        f"call was not executed. Give each operation a key of its own, and repeat a call with equal arguments."
+    )
+    return refuse(IdempotencyError(text))
 
 
 def _still_held(method: str, key: CallKey) -> Answer:

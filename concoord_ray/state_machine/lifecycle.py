@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain
 
@@ -40,6 +41,7 @@ from concoord_ray.protocol.families import LONGEST_NAME, other_list, split_name
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.async_calls import carry_over
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.digests import note_run, notes
 from concoord_ray.state_machine.quarantine import Quarantines
@@ -115,6 +117,7 @@ class Lifecycle:
         if not records:
             return no_such_id(command.object_id)
         needed = [record for record in records if is_needed(record, command)]
+        is_other_python = not all(code.is_runnable for record in needed for code in record.group.codes)
         # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
         with MARKER.blaming(records[0].info.family):
             error = self._quarantines.upgrade(needed, command)
@@ -124,7 +127,9 @@ class Lifecycle:
         self._declare(self._calls.state.objects.with_keyed(command.object_id), command)
         for record in records if command.by_state else records[:_COMPARED_KEYS]:
             note_run(self._calls.state, record.info.object_id, "migrate", self._calls.marker.entry)
-        answer = value(self._calls.state.objects.info(command.object_id))
+        cancelled = carry_over(self._calls, (it.info.object_id for it in needed), is_other_python=is_other_python)
+        info = self._calls.state.objects.info(command.object_id)
+        answer = value((info, dict(Counter(cancelled))) if command.lists_cancelled else info)
         self.drop_as_new(each.info.object_id for each in records)
         return answer
 

@@ -67,7 +67,10 @@ _SIZES_IN_HEADER = 50
 REFUSED = "pickling"
 #: One fault record has at most this many groups swept, since calls wait meanwhile.
 _SWEPT_GROUPS = 1000
-_SWEPT = "has cached a result that cannot be pickled. That is dropped, and new results are kept for one call only."
+_SWEPT = (
+    "has cached a result, or is suspended with a variable, that cannot be pickled. That is dropped, and the new "
+    "results of a cache are kept for one call only."
+)
 _T = TypeVar("_T")
 
 

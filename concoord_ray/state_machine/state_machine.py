@@ -87,6 +87,7 @@ from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffec
 from concoord_ray.runtime.limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine import digests, snapshot
+from concoord_ray.state_machine.async_calls import run_callbacks
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.state_machine.calls import Calls, as_reply
 from concoord_ray.state_machine.families import Families
@@ -132,6 +133,7 @@ class StateMachine:
         """
         self._config = config = config or Config()
         self.calls = calls = Calls(ensemble, config, on_user_code)
+        calls.callback_runner = run_callbacks
         self._quarantines = quarantines = Quarantines(calls, self._temporary)
         self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
         self._families = Families(calls, quarantines, lifecycle)
@@ -245,6 +247,8 @@ class StateMachine:
                 calls.touched = {}
                 self._lifecycle.drop_as_new(touched)
                 self._idle_keys.end_slot(touched, batch.applied_below)
+                if calls.ready:  # The tasks of a deleted object clean up.
+                    self._run_ready(None)
                 calls.touched.clear()
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
@@ -408,6 +412,8 @@ class StateMachine:
         answer = None
         if getattr(command, "family_keys", None):
             command, answer = self._families.provide(session, entry.seq, command)
+            if calls.ready:  # A constructor has started a task.
+                self._run_ready(None)
         if answer is None and state.quarantines.pending:
             answer = self._quarantines.intercept(entry, command)
         if answer is None:
@@ -421,7 +427,7 @@ class StateMachine:
                 calls.reply_once(entry, answer)
         if session.ended_tasks and type(command) is Call:
             calls.after_method(session, entry.seq, Owner(session.id, command.owner).scope)
-        if state.objects.has_waiting():
+        if calls.ready or state.objects.has_waiting():
             self._run_ready(command.object_id if type(command) is Call else None)
 
     # Calls of methods.
@@ -442,10 +448,19 @@ class StateMachine:
         return self._finish(session, seq, command.object_id, command.method, calls.state.objects.call(context, command))
 
     def _run_ready(self, object_id: int | None) -> None:
-        """Run waiting ``@when`` calls until none has a guard that holds (Rule R18).
+        """Run the event loop's callbacks, and the waiting ``@when`` calls, until nothing is ready.
 
         ``object_id`` is the object that has changed, or None if any may have.
         """
+        while True:
+            if self.calls.ready:
+                run_callbacks(self.calls)
+            self._run_guarded(object_id)
+            if not self.calls.ready:
+                return
+
+    def _run_guarded(self, object_id: int | None) -> None:
+        """Run waiting ``@when`` calls until none has a guard that holds (Rule R18)."""
         state = self.calls.state
         affected = dict.fromkeys(state.objects.may_be_ready(object_id))
         while affected:
@@ -609,6 +624,7 @@ class StateMachine:
         calls, before = self.calls, self.state
         state = snapshot.read(data, before.ensemble, calls)
         calls.state, calls.may_have_timers, calls.touched = state, True, {}
+        calls.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, calls, skip)
         calls.applied.quarantined = self.quarantined

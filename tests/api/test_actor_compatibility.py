@@ -68,7 +68,7 @@ def test_several_such_options_of_the_decorator_share_one_warning() -> None:
 
 
 async def fetch(self: Any, ref: Any) -> Any:
-    return await ref
+    return await ref.get.remote()
 
 
 @pytest.mark.parametrize(
@@ -77,11 +77,9 @@ async def fetch(self: Any, ref: Any) -> Any:
         ({"pair": ray.method(num_returns=2)(lambda self: (1, 2))}, "a, b = ray.get"),
         ({"stream": lambda self: (yield)}, "Return a list"),
         ({"__init__": fetch}, "Write def __init__"),
-        ({"fetch": fetch}, "Await in the caller"),
+        ({"fetch": fetch}, "Await it in the caller"),
         ({"__ray_shutdown__": lambda self: None}, "concoord.delete"),
         ({"__init__": lambda self: threading.Semaphore(2)}, r"DSemaphore.*\.acquire\(\).*concoord.Semaphore.remote"),
-        ({"__init__": lambda self: asyncio.Event()}, r"DEvent.*@concoord.blocking.*\.wait\(\).*concoord.Event.remote"),
-        ({"__init__": lambda self: asyncio.Condition()}, r"concoord.Condition.remote"),
         ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),  # type: ignore[no-untyped-call]
     ],
 )
@@ -106,4 +104,4 @@ def test_async_methods_that_never_suspend_work() -> None:
 
     story = Story(Actor)
     assert story.call("a", "quadruple", 3) == 12
-    assert "no event loop" in str(story.fails("a", "nap"))
+    assert "cannot wait" in str(story.fails("a", "nap"))

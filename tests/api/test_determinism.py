@@ -137,7 +137,7 @@ CALLS = """
     time.process_time() time.thread_time_ns() time.clock_gettime(0) time.sleep(1) uuid.uuid1() uuid.getnode()
     threading.Thread(target=print) threading.Timer(1,print) threading.Condition()
     threading.get_ident() multiprocessing.Process(target=print) multiprocessing.Queue()
-    concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.Event() asyncio.run(self) asyncio.sleep(1)
+    concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.to_thread(self) asyncio.run(self)
     open("x") input() socket.socket() socket.gethostname() socket.create_connection(("x",1))
     subprocess.run(["x"]) urllib.request.urlopen("x") os.remove("x") os.listdir() os.path.exists("x") os.getpid()
     os.getenv("x") os.system("x") pathlib.Path.cwd()

@@ -34,6 +34,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "caller",
         "client",
         "cluster",
+        "coroutines",
         "net",
         "paxos",
         "pickling",
@@ -61,5 +62,14 @@ def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> No
 
 def test_an_executor_loads_neither_ray_nor_connections() -> None:
     loaded = loaded_by("executor.process")
-    assert folders_of(loaded) == {"executor", "net", "paxos", "pickling", "protocol", "runtime", "state_machine"}
+    assert folders_of(loaded) == {
+        "coroutines",
+        "executor",
+        "net",
+        "paxos",
+        "pickling",
+        "protocol",
+        "runtime",
+        "state_machine",
+    }
     assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.net.connection"}

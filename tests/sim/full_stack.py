@@ -19,6 +19,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.roles import messaging
+from tests.sim.async_workload import AsyncScripts
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
@@ -300,6 +301,7 @@ class FullStack(Cluster[Life]):
             Kind.CLOCKS: ExpiryScripts,
             Kind.IDLE: IdleScripts,
             Kind.ORDER: OrderScripts,
+            Kind.ASYNC: AsyncScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

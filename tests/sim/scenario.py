@@ -62,6 +62,8 @@ class Kind(Enum):
     IDLE = "idle"
     #: FULL with bursts of calls that are not waited for, and often with limits that they meet.
     ORDER = "order"
+    #: FULL with objects whose async methods wait in asyncio's primitives.
+    ASYNC = "async"
 
     @property
     def has_clients(self) -> bool:

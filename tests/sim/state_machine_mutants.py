@@ -6,6 +6,9 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.coroutines import asyncio_private
+from concoord_ray.coroutines.asyncio_private import state_of
+from concoord_ray.coroutines.tasks import Tasks
 from concoord_ray.errors import SessionExpired
 from concoord_ray.objects import locks
 from concoord_ray.objects.locks import _LockRequest
@@ -248,6 +251,18 @@ def _stays_in_the_queue(self: StateMachine, waiter: Any) -> Any:
 # Several locks, keys, latches and guards.
 
 
+@mutant(Tasks, "_gone", Kind.ASYNC, "Linearizable", seeds=20)
+def _keep_task(tasks: Tasks, waiter: Waiter) -> None:
+    """The task of a cancelled call goes on."""
+    tasks._forget(waiter)
+
+
+@mutant(asyncio_private, "state_of", Kind.ASYNC, "Liveness SameExecution CheckpointsAgree", seeds=20)
+def _lose_callbacks(future: Any) -> Any:
+    """A future that is restored from a snapshot wakes nobody."""
+    return state_of(future)._replace(callbacks=[])
+
+
 @mutant(locks, "_is_free", Kind.LOCKS, "Linearizable NoLostWakeups", seeds=20)
 def _looks_at_the_first_lock(locks: Any) -> Any:
     """Several locks are granted when the first of them is free."""
@@ -362,7 +377,7 @@ def _blames_the_group(_: Any) -> bool:
     return True
 
 
-@mutant(Calls, "_timer_raised", Kind.BUGS, "OnlyTheBugIsQuarantined Liveness", seeds=10)
+@mutant(Calls, "report_error", Kind.BUGS, "OnlyTheBugIsQuarantined Liveness", seeds=10)
 def _stop_at_timer(*_: Any) -> None:
     """An exception in a timer counts as a crash."""
     raise CannotExecute(MARKER.position().fault("raised"))

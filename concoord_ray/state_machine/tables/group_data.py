@@ -3,7 +3,7 @@
 The data are a series of pickles that share one memo:
 
 1. (instances by object id, guard queues by object id, targets of inbound references), and then the
-   ``Record.caches`` by object id, if there are any;
+   ``Record.caches`` and the ``Record.tasks`` by object id, if there are any;
 2. any number of (object, attributes), if ``_OutOfOrder`` wrote the data;
 3. the instances of deleted objects that are still referred to, by object id;
 4. the layouts of the sets in all of these (``pickling.set_layouts``).
@@ -38,6 +38,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 import msgspec
 from typing_extensions import override
 
+from concoord_ray import coroutines
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
@@ -91,6 +92,7 @@ class Loaded(NamedTuple):
     guards: dict[int, GuardQueue]
     targets: list[Any]
     caches: dict[int, Any]
+    tasks: dict[int, coroutines.Tasks]
 
 
 class Reached(NamedTuple):
@@ -417,6 +419,8 @@ class _Sweeper(_OutOfOrder):
             self.sweep(obj.version, obj.entries, is_in_code=obj.version is not None)
         elif kind is LruCache and self._drops(obj):  # Python's own cache can only be cleared as a whole.
             obj.cache_clear()
+        elif kind is coroutines.Frame and coroutines.drop_unpicklable(obj, self._drops):
+            self._writer.swept[self._output.object_id] = obj.place
         for name in _cached_properties(kind):
             if self._drops(getattr(obj, "__dict__", {}).get(name)):
                 del vars(obj)[name]
@@ -509,7 +513,8 @@ class Writer:
             return False
         sweeper, codes = _Sweeper(self), [code for code in group.codes if code not in self._swept_codes]
         self._swept_codes.update(codes)
-        or_nothing(self._pickle, sweeper, group, ([each.instance for each in group.objects.values()], targets))
+        roots = [(record.tasks, record.instance) for record in group.objects.values()]
+        or_nothing(self._pickle, sweeper, group, (roots, targets))
         sweeper.exports = {}
         with deep_stack(), saving(self.effects):
             or_nothing(sweeper.write, group, [list(code.classes.values()) for code in codes])
@@ -645,7 +650,8 @@ def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[An
     guards = {object_id: record.guards for object_id, record in records.items() if record.guards._wait_queues()}
     contents = {object_id: record.instance for object_id, record in records.items()}, guards, list(targets)
     caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
-    return (*contents, caches) if caches else contents
+    tasks = {object_id: record.tasks for object_id, record in records.items() if record.tasks is not None}
+    return (*contents, caches, tasks) if caches or tasks else contents
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
@@ -716,6 +722,8 @@ class Reader:
         self._former: dict[tuple[bytes, str], Any] = {}
         self._table = ClassTable(library.by_id)
         self._object_id = 0
+        #: Every ``Code`` that the group has once it is loaded.
+        self._codes: list[Code] = []
         #: ``Frozen.new_ids`` and ``Frozen.shift`` of the data that are being loaded.
         self._new_ids: dict[int, int] = {}
         self._shift: Clocks | None = None
@@ -751,9 +759,11 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)
-            (instances, guards, targets, *caches), deleted = self._unpickle(data)
+            (instances, guards, targets, *rest), deleted = self._unpickle(data)
         by_id = self._by_new_id
-        return Loaded(by_id({**instances, **deleted}), by_id(guards), targets, by_id(dict(*caches)))
+        caches = rest[0] if rest else {}
+        tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
+        return Loaded(by_id({**instances, **deleted}), by_id(guards), targets, by_id(caches), by_id(tasks))
 
     def load_copy(self, group: Group, data: bytes, results: bytes) -> Loaded:
         """Do ``load`` with what ``Writer.write_copy`` has returned. An equal result stays in its cache, and shared."""
@@ -771,6 +781,7 @@ class Reader:
         return {self._new_ids.get(object_id, object_id): each for object_id, each in by_id.items()}
 
     def _prepare(self, group: Group) -> None:
+        self._codes = list(group.codes)
         for code in group.codes:
             if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
                 self._library.load(code)
@@ -800,9 +811,14 @@ class Reader:
             return self._resolve(*args)
         if what == "bytecode":
             name, python, marshalled = args
-            return marshal.loads(marshalled) if python == PYTHON else self._recompiled(name, python)
+            return self._shared(name, marshal.loads(marshalled)) if python == PYTHON else self._recompiled(name, python)
         cls = self._class_of(self._new_ids.get(args[0], args[0]), args[1])
         return cls.__new__(cls, *args[2:]) if what == "new" else cls(*args[2:])
+
+    def _shared(self, name: str, bytecode: CodeType) -> CodeType:
+        """Return the class's own bytecode in place of an equal copy, so that the next snapshot knows its name too."""
+        own = (self.parts(code).bytecode.get(name) for code in self._codes if code.cls is not None)
+        return next((found for found in own if found is not None and found == bytecode), bytecode)
 
     def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
         raise OtherPython(f"the function {name}", python)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from concoord_ray import coroutines
 from concoord_ray.protocol.callers import Creator, Scope
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.clocks import Clocks
@@ -180,11 +181,17 @@ class Group:
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
 
     def install(
-        self, instances: dict[int, Any], guards: dict[int, GuardQueue], targets: list[Any], caches: dict[int, Any]
+        self,
+        instances: dict[int, Any],
+        guards: dict[int, GuardQueue],
+        targets: list[Any],
+        caches: dict[int, Any],
+        tasks: dict[int, coroutines.Tasks],
     ) -> None:
         """Put unpickled data into the group's records. In a frozen group, also replace each ``Stub`` by its target."""
         for object_id, record in self.objects.items():
             record.instance, record.caches = instances[object_id], caches.get(object_id)
+            record.tasks = tasks.get(object_id)
             record.guards = guards.get(object_id, record.guards)
             record.guards.object_id = object_id
             methods, about = record.code.interface_of(record.info.methods, record.info.about)
@@ -212,6 +219,8 @@ class Record:
     #: The values that the object's calls have put into caches of ``functools``, by ``CommandCache.version``; and
     #: by (version, "clears"), the ``CommandCache.clears`` for which they hold.
     caches: dict[Any, Any] | None = None
+    #: None until the object uses the event loop.
+    tasks: coroutines.Tasks | None = None
     #: The wall time of its creation, and who has created it. They are only reported.
     created_ns: int = 0
     creator: Creator | None = None

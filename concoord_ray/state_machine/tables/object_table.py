@@ -21,6 +21,7 @@ import dataclasses
 from bisect import bisect_right, insort
 from collections import ChainMap
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context
 from functools import partial
 from operator import attrgetter
@@ -29,6 +30,7 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray import coroutines
 from concoord_ray.errors import ConcoordError, NoSuchObject, StorageError
 from concoord_ray.pickling import values
 from concoord_ray.pickling.code_versions import version_of
@@ -88,6 +90,10 @@ _IN_CALLER = int(MethodFlag.IN_CALLER)
 _GUARDED = int(MethodFlag.GUARDED)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _PROPERTY = int(MethodFlag.PROPERTY)
+_TAKES = int(MethodFlag.TAKES)
+_ON_LOOP = int(MethodFlag.ON_LOOP)
+_GUARDED_OR_ON_LOOP = _GUARDED | _ON_LOOP
+_WAYS_TO_WAIT = _PARKS | _GUARDED | int(MethodFlag.SUSPENDS)
 
 FAMILY_METHODS = {CONTAINS: _READONLY, CONFIGURE: 0}
 
@@ -253,7 +259,8 @@ class ObjectTable:
             args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
             context.begin_user_code()
             cls, others = record.code.cls, [self._objects[other].instance for other in given]
-            record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
+            with loop_for(record):
+                record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
             if command.idle_ttl_s is not None:
                 record.instance.idle_ttl_s = command.idle_ttl_s
             check(record.instance, by_identity(others))
@@ -322,6 +329,10 @@ class ObjectTable:
             self._set_codes(record.group, last.group.codes)
         self._merge(record.group, last.group)
         record.instance, last.instance, record.caches = last.instance, record.instance, last.caches
+        record.tasks, last.tasks = last.tasks, record.tasks
+        for owner in (record, last):
+            if owner.tasks is not None:
+                owner.tasks.object_id = owner.info.object_id
         record.info = msgspec.structs.replace(record.info, given={})
         self.delete(last.info.object_id)
         return last.info.object_id
@@ -345,6 +356,9 @@ class ObjectTable:
         if group.objects:
             group.deleted[object_id] = Deleted.of(record.info, record.instance)
             self._deleted[object_id] = group
+            if record.tasks is not None and _is_running(group):
+                with entered(CallContext(self._effects, 0, 0, "", object_id)):
+                    record.tasks.end()
         else:
             self._dissolve(group)
         return True
@@ -367,8 +381,11 @@ class ObjectTable:
         if record.suspension is not None and not (record.suspension.runs_releases and self.gives_back(command)):
             return _unusable(command.object_id, record)
         mark(command.object_id, f"{record.info.class_name}.{command.method}")
-        is_guarded = record.info.methods.get(command.method, 0) & _GUARDED
-        return run(context, self._invoke_or_park if is_guarded else self._invoke, (record, context, command))
+        flags = record.info.methods.get(command.method, 0)
+        if not flags & _GUARDED_OR_ON_LOOP:
+            return run(context, self._invoke, (record, context, command))
+        with coroutines.running() if flags & _ON_LOOP else nullcontext():
+            return run(context, self._invoke_or_park if flags & _GUARDED else self._invoke, (record, context, command))
 
     def result(self, object_id: int, result: Any) -> Answer:
         """Return the result of an object's method as an answer; replicated objects in it become handles."""
@@ -418,13 +435,16 @@ class ObjectTable:
             positional, keywords = values.plain_arguments(command.args) or decode(record, command, given)
             if record.group.has_user_code:
                 context.begin_user_code()
-        context.may_wait = flags & (_PARKS | _GUARDED) == _PARKS
+        context.may_wait = flags & _WAYS_TO_WAIT == _PARKS
         bound = getattr(record.instance, method)
         if flags & _TAKES_COMMAND:
             positional = with_command(bound, positional, keywords, context)
         result = bound(*positional, **keywords)
         if type(result) is CoroutineType:
-            result = completed(result)
+            if flags & _READONLY:
+                result = completed(result)
+            else:
+                result = context.effects.tasks_of(context.object_id).call(result, takes=bool(flags & _TAKES))
         if record.code.shared.unchanged and not flags & _READONLY:
             record.code.shared.check(context, method, self._effects.time_ns)
         if method in OPERATORS:
@@ -516,7 +536,8 @@ class ObjectTable:
         def construct() -> None:
             if record.group.has_user_code:
                 context.begin_user_code()
-            record.instance = blueprint.construct(record.code.cls)
+            with loop_for(record):
+                record.instance = blueprint.construct(record.code.cls)
             if not blueprint.is_checked:
                 check(record.instance, by_identity(blueprint.shared))
                 record.code.check_variables(record.instance)
@@ -591,9 +612,10 @@ class ObjectTable:
             return None
         context = context_of(ready.waiter)
         mark(object_id, f"{record.info.class_name}.{ready.call.method}")
-        result = (
-            run(context, self._invoke, (record, context, ready.call)) if ready.error is None else raised(ready.error)
-        )
+        if ready.error is not None:
+            return ready.waiter, ready.call.method, raised(ready.error)
+        with loop_for(record):
+            result = run(context, self._invoke, (record, context, ready.call))
         return ready.waiter, ready.call.method, result
 
     def _reading(self, record: Record) -> entered:
@@ -898,6 +920,15 @@ class ObjectTable:
 def _listed(record: Record) -> ListedObject:
     info, by, created_s = record.info, record.creator or Creator(), record.created_ns / 1e9 or None
     return ListedObject(info.object_id, info.name, info.class_name, created_s, job_id_of(by.job), by.file, by.line)
+
+
+def loop_for(record: Record | None) -> AbstractContextManager[None]:
+    """Return the context in which to run an object's code: with a running event loop, if its class has async code.
+
+    Other classes get none, since a library that they use may call ``asyncio.run``.
+    """
+    flags = 0 if record is None else next(iter(record.info.methods.values()), 0)
+    return coroutines.running() if flags & _ON_LOOP else nullcontext()
 
 
 def _is_running(group: Group) -> bool:

@@ -286,8 +286,7 @@ class Rebuild(Reader):
         self._names = dict(names)
         self._by_id = by_id
         self._table = ClassTable(self._by_id, [self._names], replaces=True)
-        #: Every ``Code`` that the group will have, and the ``Code`` of each object.
-        self._codes: list[Code] = []
+        #: The ``Code`` that each object will have.
         self._code_of: dict[int, Code] = {}
         #: The id of the code that is replaced.
         self._replaced = b""

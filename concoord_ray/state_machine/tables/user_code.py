@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling.bytecode import bind, nested_code, variables_of
+from concoord_ray.pickling.bytecode import bind, variables_of
 from concoord_ray.pickling.class_resolution import ClassTable, is_of_library, package_of
 from concoord_ray.pickling.code_versions import (
     PYTHON,
@@ -49,7 +49,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.methods import functions
+from concoord_ray.runtime.methods import functions, nested_code
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.signatures import with_shipped_methods
 from concoord_ray.state_machine.tables.shared_values import SharedValues
@@ -321,6 +321,11 @@ class Parts:
         for name, function in self._functions:  # The loop appends to it.
             self._add_function(name, function)
 
+    @property
+    def functions(self) -> list[FunctionType]:
+        """The functions that were sent by value, also those inside of wrappers."""
+        return [function for _, function in self._functions]
+
     def digest(self, name: str) -> bytes:
         """Return the digest of a variable's value."""
         return digest(self.values[name], budget=_BUDGET, seed=0)
@@ -454,7 +459,7 @@ class Exports(Parts):
         return True
 
     def _read(self, *, in_tables: bool) -> tuple[list[int], list[Any]]:
-        functions = [function for _, function in self._functions]
+        functions = self.functions
         cells = (cell for function in functions for cell in function.__closure__ or ())
         containers = self._in_tables if in_tables else [*self._containers, gc.get_referents(*functions, *cells)]
         return list(map(len, containers)), list(chain.from_iterable(containers))

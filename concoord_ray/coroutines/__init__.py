@@ -1,0 +1,67 @@
+"""Async methods: an event loop whose tasks are replicated state, so that a suspended call is in every snapshot.
+
+Say that a method runs ``await self.changed.wait()``:
+
+1. Calling the method gives an ordinary coroutine that has not begun. A ``Frame`` takes its place (``frames``).
+2. The frame runs a plain function, which the ``compiler`` has made from the method's ``source``. That function returns
+   at an await that has to wait. Called again, it skips to the same await.
+3. ``Condition.wait`` is asyncio's own, and becomes a frame in the same way. It asks the ``loop`` for a future.
+4. The call's task waits for that future, and the call is parked in a wait queue like any other (``tasks``).
+5. A later command sets the future. The state machine runs the loop's callbacks before it goes on to the next command
+   (``state_machine.async_calls``), and the task answers its call when it ends.
+
+Between two steps a frame is only data: a number, and its variables (``kept_values``, ``pickles``). No generator is
+kept. So a restored replica resumes a frame exactly as the others do, and a frame that is dropped runs no ``finally``.
+
+**The primitives are asyncio's own**, not classes of ours. They then have the fairness and the corner cases of the
+user's version of Python, a user's subclass works, and nothing in asyncio has to be patched, which matters in a local
+ensemble. The price is that their private fields are in snapshots. So an upgrade to another version of Python cancels
+all tasks (``upgrades``), and ``pickles`` supplies the fields that the new version has added.
+
+No maintained library pickles the frames of CPython 3.10 to 3.14, which is why there is a compiler here.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from types import CoroutineType, FunctionType
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from concoord_ray.coroutines.frames import Frame
+    from concoord_ray.coroutines.kept_values import drop_unpicklable
+    from concoord_ray.coroutines.loop import Callback, running
+    from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
+    from concoord_ray.coroutines.upgrades import NewCode
+
+#: All that the state machine uses, with its modules. They are imported on first use, since importing asyncio would slow
+#: the start of every executor.
+_MODULES = {
+    "Callback": "loop",
+    "running": "loop",
+    "CallTask": "tasks",
+    "Tasks": "tasks",
+    "task_of": "tasks",
+    "NewCode": "upgrades",
+    "Frame": "frames",
+    "drop_unpicklable": "kept_values",
+}
+__all__ = ["CallTask", "Callback", "Frame", "NewCode", "Tasks", "drop_unpicklable", "reducer_of", "running", "task_of"]
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    globals()[name] = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+    return globals()[name]
+
+
+def reducer_of(value: Any) -> Any:
+    """Return the reducer in ``pickles`` for a function, or for all values of this one's class; or else None."""
+    kind = type(value)
+    if kind is FunctionType and not str(value.__globals__.get("__name__")).startswith("asyncio."):
+        return None
+    if kind is not CoroutineType and "asyncio" not in sys.modules:
+        return None
+    return importlib.import_module(f"{__name__}.pickles").reducer_of(value)

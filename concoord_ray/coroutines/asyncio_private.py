@@ -1,0 +1,104 @@
+"""All that this package assumes about the private names of asyncio, and about CPython's coroutine objects.
+
+``tests/coroutines`` checks it, by comparing our loop with asyncio's on each supported version of Python.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import sys
+from types import CellType, CodeType, GeneratorType
+from typing import Any, NamedTuple
+
+_asyncio: Any = asyncio
+
+#: Sets this thread's running loop, and gets it or None. The manual of asyncio lists both, for other event loops.
+set_running_loop = _asyncio._set_running_loop
+get_running_loop = _asyncio._get_running_loop
+
+
+#: Whether the last ``Task.uncancel`` takes back a cancellation that was not raised yet.
+UNCANCEL_RESCINDS = sys.version_info >= (3, 13)
+
+
+def swap_current_task(loop: Any, task: Any) -> Any:
+    """Make ``asyncio.current_task()`` return ``task``, or None. Return what it returned before."""
+    if sys.version_info >= (3, 12):
+        return _asyncio.tasks._swap_current_task(loop, task)
+    before = _asyncio.tasks._current_tasks.pop(loop, None)
+    if task is not None:
+        _asyncio.tasks._current_tasks[loop] = task
+    return before
+
+
+class FutureState(NamedTuple):
+    """What a future of asyncio's has, besides the attributes of a subclass."""
+
+    #: "PENDING", "CANCELLED" or "FINISHED".
+    state: str
+    result: Any
+    exception: BaseException | None
+    is_unretrieved: bool
+    cancel_message: Any
+    callbacks: list[Any]
+
+
+def state_of(future: Any) -> FutureState:
+    """Read a future, without marking its exception as retrieved."""
+    callbacks = [callback for callback, _context in future._callbacks or ()]
+    return FutureState(
+        future._state, future._result, future._exception, future._log_traceback, future._cancel_message, callbacks
+    )
+
+
+def attributes_of(future: Any) -> dict[str, Any]:
+    """Return ``vars(future)``. Up to Python 3.11 a future has such a dict, but does not show it."""
+    attributes: dict[str, Any] = _dict_of(ctypes.py_object(future), None)
+    return attributes
+
+
+_dict_of = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object, ctypes.c_void_p)(
+    ("PyObject_GenericGetDict", ctypes.pythonapi)
+)
+
+
+def is_bare_yield(awaitable: Any) -> bool:
+    """Return whether this is what ``asyncio.sleep(0)`` awaits."""
+    return type(awaitable) is GeneratorType and awaitable.gi_code is _BARE_YIELD
+
+
+_BARE_YIELD: CodeType = vars(asyncio.tasks)["__sleep0"].__code__
+
+
+def is_as_completed(iterator: Any) -> bool:
+    """Return whether this is the generator that ``asyncio.as_completed`` returns up to Python 3.12."""
+    return type(iterator) is GeneratorType and iterator.gi_code is asyncio.as_completed.__code__
+
+
+def forget_await(yielded: Any) -> None:
+    """Undo the mark that a future gets when a coroutine yields it to its task."""
+    if asyncio.isfuture(yielded):
+        yielded._asyncio_future_blocking = False
+
+
+def closure_of(coroutine: Any) -> list[CellType]:
+    """Return the closure of a coroutine that has not begun. Python shows the cells only to the garbage collector."""
+    count = len(coroutine.cr_code.co_freevars)
+    if not count:
+        return []
+    holder = coroutine if sys.version_info >= (3, 11) else coroutine.cr_frame
+    return [part for part in gc.get_referents(holder) if type(part) is CellType][-count:]
+
+
+def unwrapped(iterator: Any) -> Any:
+    """Return the coroutine or future whose ``__await__`` has returned ``iterator``. Return any other one unchanged."""
+    if type(iterator).__name__ not in ("coroutine_wrapper", "FutureIter"):
+        return iterator
+    return next(part for part in gc.get_referents(iterator) if not isinstance(part, type))
+
+
+def is_unretrieved(future: Any) -> bool:
+    """Return whether a future has an exception for which nobody has asked."""
+    return bool(future._log_traceback)

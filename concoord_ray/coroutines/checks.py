@@ -1,0 +1,92 @@
+"""What the decorator does for async code: it attaches the source, and finds the awaits that cannot work."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+from collections.abc import Callable, Iterable, Iterator
+from types import FunctionType
+
+from concoord_ray.coroutines.compiler import compile_program
+from concoord_ray.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
+from concoord_ray.coroutines.source import AsyncSource, attached_source, has_async_code, read_source
+from concoord_ray.coroutines.syntax import Unsupported, own_nodes
+from concoord_ray.runtime.methods import can_suspend, functions, nested_code, without_additions
+
+#: The methods whose results must not be awaited, each with what it does.
+_OUTSIDE = {
+    "remote": "awaits a call of Ray or of the ensemble",
+    "aio": "awaits a call of the ensemble",
+    "run_in_executor": "awaits a thread",
+}
+_IN_THE_CALLER = "Await it in the caller, and pass the result as an argument"
+
+
+def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
+    """Return the user's functions with async code among a class's methods, and among the functions that they name."""
+    todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
+    found: dict[FunctionType, None] = {}
+    for member in todo:  # The loop appends to it.
+        for function in functions(member) if callable(member) or isinstance(member, (classmethod, property)) else ():
+            if function not in found and is_users(function):
+                found[function] = None
+                todo += (value for value in _named_by(function) if type(value) is FunctionType)
+    return [function for function in found if has_async_code(function.__code__)]
+
+
+def _named_by(function: FunctionType) -> Iterator[object]:
+    for code in nested_code(function.__code__):
+        yield from map(function.__globals__.get, code.co_names)
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # The variable has no value yet.
+            continue
+
+
+def refusals(found: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:
+    """Yield a sentence for each await in these functions that cannot work.
+
+    Without asyncio nothing can suspend a function. It then needs no source, and may have any construct.
+    """
+    for function in found:
+        for code in nested_code(function.__code__):
+            if not can_suspend(code) or code.co_name in ("<listcomp>", "<setcomp>", "<dictcomp>"):
+                continue
+            linecache.checkcache(code.co_filename)
+            source = attached_source(code) or read_source(code)
+            where = f"{code.co_filename}:{code.co_firstlineno}"
+            if source is not None:
+                yield from _awaits_of_outside(source)
+            if not uses_asyncio:
+                continue
+            if code.co_flags & inspect.CO_ASYNC_GENERATOR:
+                yield (
+                    f"{code.co_name} is an async generator with an await, and cannot be suspended: {where}. Return a "
+                    f"list, or write a class with __aenter__ and __aexit__, or with __aiter__ and __anext__."
+                )
+            elif source is None:
+                yield f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
+            else:
+                yield from _unsupported(source)
+
+
+def _awaits_of_outside(source: AsyncSource) -> Iterator[str]:
+    for statement in source.parse().body:
+        for node in own_nodes(statement):
+            if isinstance(node, ast.Await) and isinstance(call := node.value, ast.Call):
+                name = call.func.attr if isinstance(call.func, ast.Attribute) else ""
+                if name in _OUTSIDE:
+                    where = f"{source.file}:{node.lineno}"
+                    yield f"{source.qualname} {_OUTSIDE[name]}: .{name}() at {where}. {_IN_THE_CALLER}."
+
+
+def _unsupported(source: AsyncSource) -> Iterator[str]:
+    try:
+        compile_program(source)
+    except Unsupported as error:
+        yield (
+            f"{source.qualname} cannot be suspended, because it has {error.what}: {source.file}:{error.line}. Give the "
+            f"await a statement of its own."
+        )

@@ -1,0 +1,315 @@
+"""Frames: running async functions, in a form that can be pickled whenever they are suspended.
+
+A frame refers to what it awaits. So the frames of a task form a chain, which ends in a future or in ``TURN``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import contextlib
+import inspect
+import sys
+import weakref
+from collections.abc import Iterator
+from enum import Enum
+from types import CellType, CodeType, CoroutineType, FunctionType, GeneratorType
+from typing import Any, NoReturn
+
+from concoord_ray.coroutines import asyncio_private
+from concoord_ray.coroutines.compiler import AwaitSite, Program, program_for
+from concoord_ray.coroutines.source import AsyncSource, attached_source, is_imported, read_source
+from concoord_ray.coroutines.syntax import Unsupported
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.methods import can_suspend
+from concoord_ray.runtime.safe_repr import identity
+
+NO_SOURCE = "has no source text, as when it was typed into an interpreter or sent by concoord_ray 0.4.0"
+NO_SOURCE_ADVICE = "Define it in a file or a notebook"
+
+
+@stored("Turn")
+class Turn(Enum):
+    """The type of ``TURN``, which a frame awaits in ``sleep(0)``: the next round of the loop."""
+
+    TURN = "turn"
+
+
+TURN = Turn.TURN
+
+
+class Definition:
+    """An async function without its closure, which is all that a coroutine tells of it."""
+
+    __slots__ = ("__weakref__", "code", "namespace", "program", "source")
+
+    def __init__(self, code: CodeType, namespace: dict[str, Any]) -> None:
+        self.code = code
+        #: The function's globals.
+        self.namespace = namespace
+        source, program = _compiled.get(identity(code)) or self._compile()
+        self.source: AsyncSource | None = source
+        #: The compiled function. If it cannot be suspended: the reason, or None if it has no await.
+        self.program: Program | str | None = program
+
+    @staticmethod
+    def of(code: CodeType, namespace: dict[str, Any]) -> Definition:
+        """Return the definition that all frames of a function share, so that a snapshot has it once."""
+        key = identity(code), identity(namespace)
+        definition = _definitions.get(key)
+        if definition is None:
+            definition = _definitions[key] = Definition(code, namespace)
+        return definition
+
+    @property
+    def module(self) -> str:
+        """The name of the function's module."""
+        return str(self.namespace.get("__name__"))
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether this process has imported the function. Otherwise a caller has sent it."""
+        return is_imported(self.namespace)
+
+    def _compile(self) -> tuple[AsyncSource | None, Program | str | None]:
+        code = self.code
+        source = attached_source(code) or (read_source(code) if self.is_installed else None)
+        program: Program | str | None = None
+        if can_suspend(code):
+            try:
+                program = program_for(source, code) if source else f"it {NO_SOURCE}. {NO_SOURCE_ADVICE}"
+            except Unsupported as error:
+                program = f"it has {error.what} in line {error.line}. Give the await a statement of its own"
+        _compiled[identity(code)] = source, program
+        weakref.finalize(code, _compiled.pop, identity(code)).atexit = False
+        return source, program
+
+
+#: By the identity of the bytecode, and of the globals. Equal bytecode may belong to different classes.
+_definitions: weakref.WeakValueDictionary[tuple[int, int], Definition] = weakref.WeakValueDictionary()
+_compiled: dict[int, tuple[AsyncSource | None, Program | str | None]] = {}
+
+
+@stored("SavedValues")
+class SavedValues(dict[int, Any]):
+    """The ``$saved`` of the ``compiler``."""
+
+    __slots__ = ()
+
+    def __missing__(self, key: int) -> NoReturn:
+        raise TypeError("This statement has lost a value at an await, because that value could not be pickled.")
+
+
+@stored("Frame")
+class Frame:
+    """One execution of an async function."""
+
+    __slots__ = ("_error", "awaited", "cells", "definition", "losses", "position", "refusal", "saved", "was_refused")
+
+    def __init__(self, definition: Definition, cells: dict[str, CellType]) -> None:
+        self.definition = definition
+        #: The function's variables, which it shares with its nested functions.
+        self.cells = cells
+        self.saved = SavedValues()
+        #: The number of the await at which the frame was last suspended.
+        self.position = 0
+        #: A frame, a future or ``TURN``. None unless the frame is suspended.
+        self.awaited: Any = None
+        #: The text of a TypeError that the present await will raise, however it ends.
+        self.refusal = ""
+        self.was_refused = False
+        #: The variables that were unbound because they could not be pickled, each with the error for its use.
+        self.losses: dict[str, str] = {}
+        self._error: BaseException | None = None
+
+    @property
+    def site(self) -> AwaitSite:
+        """The await at which the frame is suspended."""
+        program: Any = self.definition.program
+        site: AwaitSite = program.sites[self.position]
+        return site
+
+    @property
+    def place(self) -> str:
+        """The await at which the frame is suspended, as "Class.method at file:line"."""
+        source: Any = self.definition.source
+        return f"{source.qualname} at {source.file}:{self.site.line if self.position else source.line}"
+
+    def chain(self) -> Iterator[Frame]:
+        """Yield this frame, the one that it awaits, and so on."""
+        frame = self
+        while type(frame) is Frame:
+            yield frame
+            frame = frame.awaited
+
+    def run(self, error: BaseException | None = None) -> Any:
+        """Run until the function ends, or is suspended and has set ``awaited``. The last await raises ``error``."""
+        program: Any = self.definition.program
+        closure = tuple(map(self.cells.__getitem__, program.step.co_freevars))
+        step = FunctionType(program.step, self.definition.namespace, None, None, closure)
+        self._error = error
+        try:
+            return step(self, self.saved, _Support, self.position)
+        except StopIteration as stop:
+            raise RuntimeError("coroutine raised StopIteration") from stop
+        except NameError as unbound:
+            for name, text in self.losses.items():
+                if repr(name) in str(unbound):
+                    raise TypeError(text).with_traceback(unbound.__traceback__) from None
+            raise
+
+    # The compiled function calls these two. They return the value of an await, unless they set ``awaited``.
+
+    def begin(self, awaitable: Any) -> Any:
+        """Begin an await."""
+        if type(awaitable) is CoroutineType:
+            frame = frame_for(awaitable)
+            return run_to_end(awaitable) if frame is None else self._run_inner(frame, None)
+        if asyncio.isfuture(awaitable):
+            if awaitable.done():
+                return awaitable.result()
+            self.awaited = awaitable
+            return None
+        if asyncio_private.is_bare_yield(awaitable):
+            self.awaited = TURN
+            return None
+        if type(awaitable) is GeneratorType and awaitable.gi_code.co_flags & inspect.CO_ITERABLE_COROUTINE:
+            return run_to_end(awaitable)
+        if not hasattr(type(awaitable), "__await__"):
+            raise TypeError(f"object {type(awaitable).__name__} can't be used in 'await' expression")
+        iterator = awaitable.__await__()
+        inner = asyncio_private.unwrapped(iterator)
+        return run_to_end(iterator) if inner is iterator else self.begin(inner)
+
+    def resume(self) -> Any:
+        """Go on with the await at which the frame was suspended."""
+        if not self.refusal:
+            return self._resume()
+        with contextlib.suppress(asyncio.CancelledError):  # It has only made the inner frames clean up.
+            self._resume()
+        if self.awaited is None:
+            text = self.refusal
+            self.refusal = ""
+            raise TypeError(text)
+        return None
+
+    def _resume(self) -> Any:
+        awaited = self.awaited
+        error = self._error
+        self.awaited = self._error = None
+        if type(awaited) is Frame:
+            return self._run_inner(awaited, error)
+        if error is not None:
+            raise error
+        return None if awaited is TURN else awaited.result()
+
+    def _run_inner(self, frame: Frame, error: BaseException | None) -> Any:
+        result = frame.run(error)
+        if frame.awaited is not None:
+            self.awaited = frame
+        return result
+
+
+def has_begun(coroutine: Any) -> bool:
+    """Return whether a coroutine has begun, or was closed."""
+    return inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
+
+
+def frame_for(coroutine: Any) -> Frame | None:
+    """Return a frame that takes the place of a new coroutine, and close that. None if it has to run as it is."""
+    if has_begun(coroutine):
+        return None
+    native = coroutine.cr_frame
+    definition = Definition.of(native.f_code, native.f_globals)
+    if type(definition.program) is not Program:
+        return None
+    cells = dict(zip(native.f_code.co_freevars, asyncio_private.closure_of(coroutine), strict=True))
+    arguments = native.f_locals
+    for name in definition.program.step.co_freevars:
+        if name not in cells:
+            cells[name] = CellType(arguments[name]) if name in arguments else CellType()
+    if sys.version_info < (3, 11) and native.f_code is asyncio.wait.__code__:  # See ``_Support.started``.
+        cells["fs"].cell_contents = _Support.started(arguments["fs"])
+    coroutine.close()
+    return Frame(definition, cells)
+
+
+def run_to_end(coroutine: Any) -> Any:
+    """Run a coroutine or generator that has no frame. If it has to wait, that await raises TypeError."""
+    why = _why_without_frame(coroutine)
+    try:
+        asyncio_private.forget_await(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
+    except StopIteration as end:
+        return end.value
+    with contextlib.suppress(asyncio.CancelledError, StopIteration, StopAsyncIteration, AttributeError):
+        asyncio_private.forget_await(coroutine.throw(asyncio.CancelledError()))  # Lets asyncio's classes clean up.
+        coroutine.close()
+    raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {why}.")
+
+
+def _why_without_frame(coroutine: Any) -> str:
+    if isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
+        code = coroutine.cr_code
+        reason = Definition.of(code, coroutine.cr_frame.f_globals).program
+        return f"{code.co_name} ({code.co_filename}:{code.co_firstlineno}), because {reason}"
+    if type(coroutine).__name__.startswith(("async_generator", "anext")):
+        return "an async generator. Write a class with __aenter__ and __aexit__, or with __aiter__ and __anext__"
+    name = getattr(coroutine, "__qualname__", type(coroutine).__name__)
+    return f"{name}. Await only asyncio's objects and async functions"
+
+
+def function_of(coroutine: Any) -> FunctionType:
+    """Return a function that is as good as the one which has made a coroutine. That must not have begun."""
+    closure = tuple(asyncio_private.closure_of(coroutine))
+    function = FunctionType(coroutine.cr_code, coroutine.cr_frame.f_globals, None, None, closure)
+    function.__qualname__ = coroutine.__qualname__
+    return function
+
+
+def arguments_of(coroutine: Any) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments with which its function gives the same coroutine again. It must not have begun."""
+    described = inspect.getargs(coroutine.cr_code)
+    values = coroutine.cr_frame.f_locals
+    count = coroutine.cr_code.co_argcount
+    positional = [values[name] for name in described.args[:count]]
+    keywords = {name: values[name] for name in described.args[count:]}
+    if described.varargs:
+        positional += values[described.varargs]
+    if described.varkw:
+        keywords |= values[described.varkw]
+    return positional, keywords
+
+
+class _Support:
+    """The ``$support`` of the ``compiler``: what compiled code needs, under names that no user's variable hides."""
+
+    AssertionError = builtins.AssertionError
+    BaseException = builtins.BaseException
+    StopAsyncIteration = builtins.StopAsyncIteration
+    aiter = builtins.aiter
+    iter = builtins.iter
+    next = builtins.next
+    exc_info = sys.exc_info
+
+    @staticmethod
+    def special(instance: Any, name: str) -> Any:
+        """Return a method such as ``__exit__``, which Python looks up in the class."""
+        if not hasattr(type(instance), name):
+            raise TypeError(f"{type(instance).__name__!r} object does not support this statement: it has no {name}")
+        member = next(vars(base)[name] for base in type(instance).__mro__ if name in vars(base))
+        return member.__get__(instance, type(instance)) if hasattr(member, "__get__") else member
+
+    @staticmethod
+    def caught(at: int) -> Any:
+        """Return the exception that is being handled. If a resumption has raised it, take that off its traceback."""
+        error: Any = sys.exc_info()[1]
+        if at and error.__traceback__.tb_next is not None:
+            builtins.BaseException.with_traceback(error, error.__traceback__.tb_next)
+        return error
+
+    @staticmethod
+    def started(awaitables: Any) -> Any:
+        """Turn coroutines into tasks, in their order. asyncio would start them in the order of their addresses."""
+        if type(awaitables) not in (list, tuple, set, GeneratorType):
+            return awaitables
+        return [asyncio.ensure_future(item) if type(item) is CoroutineType else item for item in awaitables]

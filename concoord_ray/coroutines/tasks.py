@@ -1,0 +1,379 @@
+"""Tasks, and the calls that wait for them. This is all that the wait queue sees of async methods.
+
+The call of an async method is a task. Its first step runs at once. If the task is then suspended, the call is parked in
+its object's ``Tasks``, and is answered in the step in which the task ends.
+
+Invariants:
+
+- Between two commands, every frame of a task that has not ended is suspended or new, and can be pickled.
+- A task is in ``Tasks.pending`` exactly until it ends.
+- A call that is cancelled, or times out, leaves its queue at once, like any other. Its task then gets CancelledError.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from types import CoroutineType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.coroutines import asyncio_private
+from concoord_ray.coroutines.frames import TURN, Frame, frame_for, run_to_end
+from concoord_ray.coroutines.kept_values import keep_values
+from concoord_ray.coroutines.loop import LOOP, Callback, Owned, running
+from concoord_ray.errors import CallCancelled, Overloaded
+from concoord_ray.protocol.commands import CallKey
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current, entered
+from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.waiting import Raised, WaitQueue
+
+#: The most tasks of one object. Tasks that each start two more would otherwise take all memory.
+_MOST_TASKS = 500_000
+
+
+@stored("Future")
+class Future(asyncio.Future[Any]):
+    """A future that hashes by a number and not by its address, so that a set of them has one order on all replicas."""
+
+    number: int
+
+    @override
+    def __hash__(self) -> int:
+        return self.number
+
+    @override
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.number} {asyncio_private.state_of(self).state.lower()}>"
+
+
+@stored("Task")
+class Task(Future, Owned):
+    """Runs a coroutine. It has the methods of ``asyncio.Task``, and follows it step by step."""
+
+    owner: Tasks
+    #: The future that the innermost frame awaits.
+    _waiting: Any = None
+    _must_cancel = False
+    _message: Any = None
+    _n_cancels = 0
+    _name: str | None = None
+    #: Whether the task's last step ended in ``sleep(0)``.
+    is_spinning = False
+
+    def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
+        super().__init__(loop=LOOP)
+        self.owner = owner
+        self.number = owner.next_number()
+        #: The method that was called, or the function that was started.
+        self.method = method
+        #: The number of the call that has started this task, perhaps through other tasks; 0 if none has.
+        self.starter = 0
+        #: The outermost frame, or a coroutine that cannot be suspended. None once the task has ended.
+        self._coroutine: Any = frame_for(coroutine) or coroutine
+        owner.pending[self.number] = self
+
+    @property
+    def frames(self) -> list[Frame]:
+        """The frames, the outermost first."""
+        return list(self._coroutine.chain()) if type(self._coroutine) is Frame else []
+
+    @property
+    def place(self) -> str:
+        """The innermost await outside of asyncio, as "Class.method at file:line"."""
+        frames = self.frames
+        own = [frame for frame in frames if not frame.definition.module.startswith("asyncio.")]
+        return (own or frames)[-1].place if frames else self.method
+
+    def get_name(self) -> str:
+        """Return the task's name."""
+        return f"Task-{self.number}" if self._name is None else self._name
+
+    def set_name(self, name: object) -> None:
+        """Set the task's name."""
+        self._name = str(name)
+
+    @override
+    def set_result(self, result: Any) -> None:
+        raise RuntimeError("Task does not support set_result operation")
+
+    @override
+    def set_exception(self, exception: Any) -> None:
+        raise RuntimeError("Task does not support set_exception operation")
+
+    @override
+    def cancel(self, msg: Any = None) -> bool:
+        if self.done():
+            return False
+        current().effects.changing()
+        self._n_cancels += 1
+        if self._waiting is None or not self._waiting.cancel(msg=msg):
+            self._must_cancel = True
+            self._message = msg
+        return True
+
+    def cancelling(self) -> int:
+        """Return the number of calls of ``cancel``, less those of ``uncancel``."""
+        return self._n_cancels
+
+    def uncancel(self) -> int:
+        """Take back one call of ``cancel``, and return ``cancelling()``."""
+        self._n_cancels = max(0, self._n_cancels - 1)
+        if not self._n_cancels and asyncio_private.UNCANCEL_RESCINDS:
+            self._must_cancel = False
+        return self._n_cancels
+
+    def interrupt(self, message: str) -> None:
+        """Cancel the task, without relying on the future that it awaits to wake it."""
+        self.cancel(message)
+        if self._waiting is not None and self._waiting.remove_done_callback(self.step):
+            self._must_cancel = True
+            self._message = message
+            LOOP.call_soon(self.step)
+
+    def report_failure(self) -> None:
+        """Raise the task's exception unless somebody has retrieved it. From a callback, that is reported."""
+        if asyncio_private.is_unretrieved(self):
+            self.result()
+
+    def step(self, _awaited: object = None) -> None:
+        """Run until the coroutine ends or is suspended."""
+        error = None
+        if self._must_cancel:
+            self._must_cancel = False
+            # An awaited future that is cancelled has an error of its own to raise.
+            if self._waiting is None or not self._waiting.cancelled():
+                error = asyncio.CancelledError(*(() if self._message is None else (self._message,)))
+        self._waiting = None
+        outer = asyncio_private.swap_current_task(LOOP, self)
+        try:
+            self._advance(error)
+        except asyncio.CancelledError as cancellation:
+            asyncio.Future.cancel(self, next(iter(cancellation.args), None))
+        except BaseException as failure:  # User code may raise anything.
+            if is_out_of_memory(failure):
+                raise
+            asyncio.Future.set_exception(self, failure)
+        finally:
+            asyncio_private.swap_current_task(LOOP, outer)
+        if self.done():
+            self._coroutine = None
+            self.owner.ended(self)
+
+    def _advance(self, error: BaseException | None) -> None:
+        frame = self._coroutine
+        is_frame = type(frame) is Frame
+        if error is not None and not (is_frame and frame.position):  # It is cancelled before it has begun.
+            if not is_frame:
+                frame.close()
+            raise error
+        result = frame.run(error) if is_frame else run_to_end(frame)
+        while is_frame and frame.awaited is not None and any(map(keep_values, frame.chain())):
+            result = frame.run(asyncio.CancelledError())
+        if is_frame and frame.awaited is not None:
+            self._wait_for(self.frames[-1].awaited)
+        elif self._must_cancel:
+            asyncio.Future.cancel(self, self._message)
+        else:
+            asyncio.Future.set_result(self, result)
+
+    def _wait_for(self, awaited: Any) -> None:
+        self.is_spinning = awaited is TURN
+        if awaited is TURN:
+            LOOP.call_soon(self.step)
+        elif awaited is self:
+            self._advance(RuntimeError(f"Task cannot await on itself: {self!r}"))
+        elif awaited.get_loop() is not LOOP:
+            self._advance(
+                TypeError(f"A replicated method cannot await {awaited!r}, which belongs to another event loop.")
+            )
+        else:
+            awaited.add_done_callback(self.step)
+            self._waiting = awaited
+            if self._must_cancel and awaited.cancel(msg=self._message):
+                self._must_cancel = False
+
+
+@stored("CallTask")
+class CallTask(Task):
+    """The task of a call."""
+
+    #: Whether the method is marked ``@takes``, so that the call ends with its caller.
+    takes = False
+    #: Whether the call was parked. Until then, ``Tasks.call`` answers it.
+    was_parked = False
+    #: The call's idempotency key, if it has one and was suspended.
+    key: Any = None
+
+    def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
+        super().__init__(owner, coroutine, method)
+        self.starter = self.number
+        #: The parked call. There are more if it was repeated with its idempotency key, and none if its caller has gone.
+        self.waiters: list[Waiter] = []
+        #: The tasks that this call has started, and that have failed. It may yet await them.
+        self.failed: list[Task] = []
+
+    def take_key(self, key: CallKey) -> None:
+        """Give the suspended call its idempotency key."""
+        self.key = key
+        self.owner.keyed[key.text] = self
+
+    def outcome(self) -> Any:
+        """Return the result of the call, or a ``Raised``. The task must have ended."""
+        if self.cancelled():
+            why = asyncio_private.state_of(self).cancel_message or "It has raised asyncio.CancelledError."
+            return Raised(CallCancelled(f"The call of {self.method} was cancelled. {why} {_REMAINS}"))
+        error = self.exception()
+        return self.result() if error is None else Raised(error)
+
+
+_REMAINS = "What it did before remains in effect."
+
+
+@stored("Tasks")
+class Tasks(Primitive):
+    """The tasks of one object, and the calls that wait for them."""
+
+    _AFTER_CANCELLATION = "The await at which it was suspended raises CancelledError."
+    #: Whether the object is deleted.
+    has_ended = False
+
+    def __init__(self, object_id: int) -> None:
+        self.object_id = object_id
+        #: The tasks that have not ended, by their numbers.
+        self.pending: dict[int, Task] = {}
+        #: The tasks of the calls with an idempotency key, by its text.
+        self.keyed: dict[str, CallTask] = {}
+        self._queue = WaitQueue()
+        self._last_number = 0
+
+    def next_number(self) -> int:
+        """Return the number for a new future or task."""
+        self._last_number += 1
+        return self._last_number
+
+    def create_future(self) -> Future:
+        """Return a new future."""
+        future = Future(loop=LOOP)
+        future.number = self.next_number()
+        return future
+
+    def create_task(self, coroutine: Any, name: object) -> Task:
+        """Start a task. That of another object's method belongs to that object."""
+        if not isinstance(coroutine, CoroutineType):
+            raise TypeError(f"a coroutine was expected, got {coroutine!r}")
+        effects = current().effects
+        receiver = None if coroutine.cr_frame is None else coroutine.cr_frame.f_locals.get("self")
+        owner = self if receiver is None else effects.tasks_of(effects.id_of(self.object_id, receiver))
+        if len(owner.pending) >= _MOST_TASKS:
+            coroutine.close()
+            raise Overloaded(f"This object has {_MOST_TASKS} tasks, and cannot start more until some have ended.")
+        task = Task(owner, coroutine, coroutine.__name__)
+        starter: Any = asyncio.current_task(LOOP)
+        if isinstance(starter, Task) and starter.owner is owner:
+            task.starter = starter.starter
+        if name is not None:
+            task.set_name(name)
+        if owner.has_ended:
+            task.cancel()
+        LOOP.call_soon(task.step)
+        return task
+
+    def call(self, coroutine: Any, *, takes: bool) -> Any:
+        """Begin the current call, whose method has returned a coroutine. Return its result, or ``PARKED``."""
+        task = CallTask(self, coroutine, current().method)
+        task.takes = takes
+        with running():
+            task.step()
+        if not task.done():
+            try:
+                return self.park(task)
+            except (Overloaded, RuntimeError):
+                # It may not have to wait at all, as in ``wait_for(queue.get(), 1)`` with an item in the queue.
+                current().effects.run_callbacks()
+                if task.cancel():
+                    raise
+        outcome = task.outcome()
+        if type(outcome) is Raised:
+            raise outcome.error
+        return outcome
+
+    def park(self, task: CallTask) -> Any:
+        """Let the current call wait for a task, and return ``PARKED``. Raises Overloaded."""
+        parked = self._queue.park(self, note=task)
+        task.was_parked = True
+        task.waiters.append(next(reversed(self._queue)))
+        return parked
+
+    def ended(self, task: Task) -> None:
+        """Answer the calls that wait for a task that has just ended, or note its exception."""
+        del self.pending[task.number]
+        failed = []
+        if isinstance(task, CallTask):
+            failed += task.failed
+            self._answer(task)
+        if asyncio_private.is_unretrieved(task):
+            starter = self.pending.get(task.starter)
+            (starter.failed if isinstance(starter, CallTask) else failed).append(task)
+        for other in failed:  # The task's own callbacks come first, and may retrieve the exception.
+            LOOP.call_soon(other.report_failure)
+
+    def _answer(self, task: CallTask) -> None:
+        effects = current().effects
+        if not task.was_parked:
+            task.outcome()  # The caller gets the exception, so it must not be reported.
+        for waiter in filter(effects.waits, task.waiters):
+            self._queue.remove(waiter)
+            effects.answer(waiter, task.outcome())
+        task.waiters = []
+        if task.key is not None and not self.has_ended:
+            del self.keyed[task.key.text]
+            effects.store_result(self.object_id, task.method, task.key, task.outcome())
+
+    def end(self) -> None:
+        """Cancel all tasks, since the object is deleted. They may hold locks that other objects of its group use."""
+        self.has_ended = True
+        for task in list(self.pending.values()):
+            task.cancel()
+
+    # The hooks of the wait queue.
+
+    @override
+    def _wait_queues(self) -> Iterable[WaitQueue]:
+        return (self._queue,)
+
+    @override
+    def _would_hold(self, waiter: Waiter) -> bool:
+        return bool(waiter.note.takes)
+
+    @override
+    def _gone(self, waiter: Waiter) -> None:
+        task: CallTask = waiter.note
+        self._forget(waiter)
+        if not task.waiters and not self.has_ended:
+            with entered(CallContext(current().effects, 0, 0, "", self.object_id)):
+                task.cancel()
+
+    @override
+    def _abandoned(self, waiter: Waiter) -> None:
+        """Let the task go on without its caller, as the call of a Ray actor does."""
+        if waiter.note.takes:
+            self._gone(waiter)
+        else:
+            self._forget(waiter)
+
+    @override
+    def _label_of(self, waiter: Waiter) -> str:
+        return f"suspended in {waiter.note.place}"
+
+    @staticmethod
+    def _forget(waiter: Waiter) -> None:
+        waiter.note.waiters = [other for other in waiter.note.waiters if other is not waiter]
+
+
+def task_of(callback: Callback) -> Task | None:
+    """Return the task whose step a callback is, if it is one."""
+    receiver = getattr(callback.function, "__self__", None)
+    return receiver if isinstance(receiver, Task) else None

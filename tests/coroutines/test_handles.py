@@ -1,0 +1,128 @@
+"""Async methods through their handles, in a local ensemble."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import ray
+from ray.util.queue import Empty, _QueueActor
+
+import concoord_ray as concoord
+from concoord_ray.api.decorator import EditedClassWarning
+from concoord_ray.testing import local
+from concoord_ray.testing.in_process import LocalEnsemble
+
+
+@concoord.replicated
+class Rendezvous:
+    def __init__(self) -> None:
+        self.changed = asyncio.Condition()
+        self.arrived: list[str] = []
+
+    async def meet(self, name: str, parties: int) -> list[str]:
+        async with self.changed:
+            self.arrived.append(name)
+            self.changed.notify_all()
+            await self.changed.wait_for(lambda: len(self.arrived) >= parties)
+            return list(self.arrived)
+
+    async def hold(self, seconds: float) -> str:
+        async with self.changed:
+            try:
+                await asyncio.sleep(seconds)
+            finally:
+                self.arrived.append("holder")
+        return "held"
+
+
+@concoord.replicated
+class EditedRendezvous:
+    async def meet(self, name: str, parties: int) -> list[str]:
+        """Only a docstring and the layout are new."""
+        async with self.changed:  # type: ignore[attr-defined]
+            self.arrived.append(name)  # type: ignore[attr-defined]
+            self.changed.notify_all()  # type: ignore[attr-defined]
+
+            await self.changed.wait_for(lambda: len(self.arrived) >= parties)  # type: ignore[attr-defined]
+            return list(self.arrived)  # type: ignore[attr-defined]
+
+    async def hold(self, seconds: float) -> str:
+        await asyncio.sleep(seconds)
+        return "slept"
+
+
+@pytest.fixture
+def ensemble() -> Iterator[LocalEnsemble]:
+    with local() as started:
+        yield started
+
+
+@pytest.fixture
+def meeting(ensemble: LocalEnsemble) -> Any:
+    return Rendezvous.options(name="meeting").remote()  # type: ignore[attr-defined]
+
+
+def test_a_waiting_call_shows_its_line_and_survives_a_restart(ensemble: LocalEnsemble, meeting: Any) -> None:
+    first = meeting.meet.remote("a", 2)
+    ensemble.wait_for_waiters()
+    ensemble.restart()
+    (waiting,) = concoord.inspect("meeting").use.waiting
+    assert waiting.method == "meet"
+    assert waiting.name == f"suspended in Rendezvous.meet at {__file__}:29"
+    assert meeting.meet("b", 2) == ray.get(first) == ["a", "b"]
+
+
+def test_a_timeout_ray_cancel_and_a_cancelled_aio_run_finally(ensemble: LocalEnsemble, meeting: Any) -> None:
+    async def cancel_aio() -> None:
+        task = asyncio.ensure_future(meeting.hold.aio(1000))
+        await asyncio.to_thread(ensemble.wait_for_waiters)
+        task.cancel()
+        await asyncio.wait([task])
+
+    with pytest.raises(concoord.CallTimeout):
+        meeting.hold.options(timeout=0.01)(1000)
+    ref = meeting.hold.remote(1000)
+    ensemble.wait_for_waiters()
+    ray.cancel(ref)
+    assert meeting.meet("a", 0) == ["holder", "holder", "a"]
+    asyncio.run(cancel_aio())
+    assert meeting.meet("b", 0) == ["holder", "holder", "a", "holder", "b"]
+
+
+def test_an_upgrade_cancels_only_the_changed_functions(ensemble: LocalEnsemble, meeting: Any) -> None:
+    met = meeting.meet.remote("a", 3)
+    held = meeting.hold.remote(1000)
+    ensemble.wait_for_waiters(2)
+    with pytest.warns(EditedClassWarning, match=r"changed code: 1 in Rendezvous.hold at .*test_handles.py:35\. To"):
+        concoord.upgrade(meeting, EditedRendezvous)
+    with pytest.raises(concoord.CallCancelled, match="an upgrade has changed that function"):
+        ray.get(held)
+    ensemble.restart()
+    assert "EditedRendezvous.meet" in str(concoord.inspect("meeting").use.waiting[0].name)
+    assert meeting.meet("b", 3) == ray.get(met) == ["a", "holder", "b"]
+
+
+def test_keys_of_a_family_stay_while_a_call_is_suspended(ensemble: LocalEnsemble) -> None:
+    rooms = Rendezvous.options(name="rooms", idle_ttl=10).keyed()  # type: ignore[attr-defined]
+    first = rooms["busy"].meet.options(idempotency_key="a").remote("a", 2)
+    assert rooms["idle"].meet("a", 1) == ["a"]
+    ensemble.wait_for_waiters()
+    ensemble.advance(100)
+    assert rooms["idle"].meet("b", 1) == ["b"]
+    assert rooms["busy"].meet("b", 2) == ray.get(first) == ["a", "b"]
+
+
+def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble) -> None:
+    queue: Any = concoord.replicated(type("Queue", (_QueueActor,), {})).remote(1)  # type: ignore[attr-defined]
+    late = queue.get.remote(timeout=5)
+    got = queue.get.remote()
+    ensemble.wait_for_waiters(2)
+    ensemble.restart()
+    ensemble.advance(5)
+    with pytest.raises(Empty):
+        ray.get(late)
+    queue.put(1)
+    assert ray.get(got) == 1
