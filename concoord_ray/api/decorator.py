@@ -64,7 +64,7 @@ from concoord_ray.client.client import Client
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
-from concoord_ray.coroutines.checks import async_functions, refusals
+from concoord_ray.coroutines.checks import async_functions, refusals, shared_primitives
 from concoord_ray.errors import (
     ConfigurationError,
     NoSuchObject,
@@ -669,8 +669,10 @@ def _check_async(cls: type, determinism: Determinism) -> None:
     found = async_functions(cls, goes_by_value)
     for function in found:  # The file may be edited before the class is sent, or Ray may take it to another node.
         function.__code__ = with_source(function.__code__)
-    if found and determinism == "refuse" and (told := list(refusals(found, uses_asyncio=_uses_asyncio(cls)))):
-        raise NotDeterministic("\n".join(told))
+    if found and determinism == "refuse":
+        told = [*shared_primitives(cls, found), *refusals(found, uses_asyncio=_uses_asyncio(cls))]
+        if told:
+            raise NotDeterministic("\n".join(told))
 
 
 def upgrade(

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from concoord_ray.coroutines.frames import Frame
     from concoord_ray.coroutines.kept_values import drop_unpicklable
     from concoord_ray.coroutines.loop import Callback, running
+    from concoord_ray.coroutines.pickles import Vanished
     from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
     from concoord_ray.coroutines.upgrades import NewCode
 
@@ -45,9 +46,21 @@ _MODULES = {
     "task_of": "tasks",
     "NewCode": "upgrades",
     "Frame": "frames",
+    "Vanished": "pickles",
     "drop_unpicklable": "kept_values",
 }
-__all__ = ["CallTask", "Callback", "Frame", "NewCode", "Tasks", "drop_unpicklable", "reducer_of", "running", "task_of"]
+__all__ = [
+    "CallTask",
+    "Callback",
+    "Frame",
+    "NewCode",
+    "Tasks",
+    "Vanished",
+    "drop_unpicklable",
+    "reducer_of",
+    "running",
+    "task_of",
+]
 
 
 def __getattr__(name: str) -> Any:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import asyncio
+import dis
 import inspect
 import linecache
 from collections.abc import Callable, Iterable, Iterator
@@ -20,6 +22,7 @@ _OUTSIDE = {
     "aio": "awaits a call of the ensemble",
     "run_in_executor": "awaits a thread",
 }
+_PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
 _IN_THE_CALLER = "Await it in the caller, and pass the result as an argument"
 
 
@@ -43,6 +46,24 @@ def _named_by(function: FunctionType) -> Iterator[object]:
             yield cell.cell_contents
         except ValueError:  # The variable has no value yet.
             continue
+
+
+def shared_primitives(cls: type, found: Iterable[FunctionType]) -> Iterator[str]:
+    """Yield a sentence for each primitive of asyncio that is a class attribute, or a global of these functions.
+
+    Such a variable is stored with the code, where the tasks that wait in it cannot be.
+    """
+    variables = {name: value for base in cls.__mro__ for name, value in vars(base).items()}
+    for function in found:
+        steps = (step for code in nested_code(function.__code__) for step in dis.get_instructions(code))
+        names = [step.argval for step in steps if step.opname == "LOAD_GLOBAL"]
+        variables |= {name: function.__globals__.get(name) for name in names}
+    for name, value in variables.items():
+        if issubclass(type(value), _PRIMITIVES):
+            yield (
+                f"{name!r} is an asyncio.{type(value).__name__} that all objects of {cls.__name__} would share, and a "
+                f"call can wait only in its own object. Create it in __init__."
+            )
 
 
 def refusals(found: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:

@@ -104,7 +104,18 @@ class SavedValues(dict[int, Any]):
 class Frame:
     """One execution of an async function."""
 
-    __slots__ = ("_error", "awaited", "cells", "definition", "losses", "position", "refusal", "saved", "was_refused")
+    __slots__ = (
+        "_error",
+        "awaited",
+        "cells",
+        "definition",
+        "is_foreign",
+        "losses",
+        "position",
+        "refusal",
+        "saved",
+        "was_refused",
+    )
 
     def __init__(self, definition: Definition, cells: dict[str, CellType]) -> None:
         self.definition = definition
@@ -118,6 +129,8 @@ class Frame:
         #: The text of a TypeError that the present await will raise, however it ends.
         self.refusal = ""
         self.was_refused = False
+        #: Whether this is a frame of another version's asyncio, whose code may fail here while it cleans up.
+        self.is_foreign = False
         #: The variables that were unbound because they could not be pickled, each with the error for its use.
         self.losses: dict[str, str] = {}
         self._error: BaseException | None = None
@@ -152,10 +165,12 @@ class Frame:
             return step(self, self.saved, _Support, self.position)
         except StopIteration as stop:
             raise RuntimeError("coroutine raised StopIteration") from stop
-        except NameError as unbound:
+        except Exception as failure:
+            if self.is_foreign:
+                raise asyncio.CancelledError from failure
             for name, text in self.losses.items():
-                if repr(name) in str(unbound):
-                    raise TypeError(text).with_traceback(unbound.__traceback__) from None
+                if isinstance(failure, NameError) and repr(name) in str(failure):
+                    raise TypeError(text).with_traceback(failure.__traceback__) from None
             raise
 
     # The compiled function calls these two. They return the value of an await, unless they set ``awaited``.

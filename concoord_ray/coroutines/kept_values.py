@@ -13,10 +13,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import pickle
+import re
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, count, islice
 from types import BuiltinMethodType, CellType, CoroutineType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import Any
 
@@ -170,6 +172,8 @@ def _replaced(value: Any) -> Any:
         return _FollowingIterator.in_place_of(value)
     if asyncio_private.is_as_completed(value):
         return _completions(value)
+    if kind is count and sys.version_info >= (3, 12) and re.fullmatch(r"count\(-?\d+\)", repr(value)):
+        return iter(range(int(repr(value)[6:-1]), sys.maxsize))  # Python has stopped pickling ``itertools``.
     if kind in _WRAPPING:
         make, parts, *state = value.__reduce__()
         replaced = tuple(map(_replaced, parts))

@@ -167,13 +167,19 @@ def _reduce_closure(function: FunctionType) -> Any:
 def _closure(module: str, qualname: str, n_parameters: int, cells: dict[str, CellType], defaults: Any) -> Any:
     code = _installed_code(module, qualname)
     if code is None or code.co_argcount != n_parameters or set(code.co_freevars) != cells.keys():
-        return _nothing  # This is another version of Python, and the upgrade to it cancels the tasks.
+        return Vanished
     closure = tuple(cells[name] for name in code.co_freevars)
     function = FunctionType(code, vars(importlib.import_module(module)), None, defaults, closure)
     function.__qualname__ = qualname
     return function
 
 
-@stored("nothing")
-def _nothing(*_: object) -> None:
-    pass
+@stored("Vanished")
+class Vanished:
+    """Takes the place of a function or class of asyncio that this version of Python does not have.
+
+    Only tasks refer to such things, and the upgrade to this version cancels them.
+    """
+
+    def __init__(self, *_: object, **__: object) -> None:
+        pass

@@ -88,7 +88,8 @@ def read_source(code: CodeType) -> AsyncSource | None:
     """Read an async function from its file. Return None if there is no file, or if it has another function there."""
     if not code.co_flags & inspect.CO_COROUTINE:
         return None
-    lines = linecache.getlines(code.co_filename)
+    # From Python 3.13 on, the interpreter keeps what was typed into it, apart from the files.
+    lines = linecache.getlines(code.co_filename) or getattr(linecache, "_getlines_from_code", lambda _: [])(code)
     found = _async_functions("".join(lines)).get((code.co_name, code.co_firstlineno))
     if found is None or not _fits(found.node, code):
         return None

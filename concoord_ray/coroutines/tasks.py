@@ -75,6 +75,11 @@ class Task(Future, Owned):
         self._coroutine: Any = frame_for(coroutine) or coroutine
         owner.pending[self.number] = self
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(task, asyncio.Task)`` be true. That class is written in C, and cannot be pickled."""
+        return asyncio.Task
+
     @property
     def frames(self) -> list[Frame]:
         """The frames, the outermost first."""

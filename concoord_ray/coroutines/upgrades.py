@@ -39,6 +39,8 @@ class NewCode:
         for task in list(tasks.pending.values()):
             changed = [frame for frame in task.frames if not self._move(frame)]
             if is_other_python:
+                for frame in task.frames:
+                    frame.is_foreign = frame.definition.module.startswith("asyncio.")
                 cancelled.append(task.place)
                 task.interrupt(f"It was suspended in {task.place}, under another version of Python.")
             elif changed:

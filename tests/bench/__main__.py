@@ -30,6 +30,7 @@ import ray.util.queue
 
 import concoord_ray as concoord
 from tests.bench import network
+from tests.bench.async_methods import async_methods
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
 from tests.bench.refs import remote_calls
@@ -376,6 +377,7 @@ def main() -> None:
                 found += _arrays(rounds)
                 found += _keys(rounds)
                 found += _queues(rounds)
+                found += async_methods("bench", rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):

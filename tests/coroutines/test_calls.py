@@ -69,6 +69,7 @@ class Gate:
 
     async def await_failure_later(self) -> str:
         task = asyncio.create_task(self.fail())
+        assert isinstance(task, asyncio.Task)
         await asyncio.sleep(2)
         try:
             await task

@@ -184,3 +184,8 @@ class AwaitsInGuard:
 def test_the_decorator_refuses_what_it_can_see(cls: type, text: str) -> None:
     with pytest.raises(NotDeterministic, match=rf"{text}.*test_refusals.py:\d+"):
         concoord.replicated(cls)
+
+
+def test_the_decorator_refuses_a_lock_that_all_objects_would_share() -> None:
+    with pytest.raises(NotDeterministic, match=r"'guard' is an asyncio.Lock that all objects of Shared would share"):
+        concoord.replicated(type("Shared", (Keeper,), {"guard": asyncio.Lock()}))

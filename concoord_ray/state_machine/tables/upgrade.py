@@ -23,13 +23,14 @@ from typing import Any, NoReturn
 import msgspec
 from typing_extensions import override
 
+from concoord_ray import coroutines
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler, by_identity, check
-from concoord_ray.pickling.values import Finder, Makers
+from concoord_ray.pickling.values import IMPORTED, Finder, Makers, MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import FaultKind, Upgrade
 from concoord_ray.protocol.execution_marker import mark
@@ -409,7 +410,7 @@ class Rebuild(Reader):
 
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
-        makers = {**makers, pickled_name(OpaqueValue): self._opaque}
+        makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)
@@ -509,6 +510,16 @@ class Rebuild(Reader):
             if name in self.parts(code).bytecode:
                 return self.parts(code).bytecode[name]
         return super()._recompiled(name, python)
+
+
+def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
+    """Find a class or function. A suspended task may name one that only another version of asyncio has."""
+    try:
+        return find(module, name)
+    except MissingCode:
+        if not module.startswith("asyncio."):
+            raise
+        return coroutines.Vanished
 
 
 def _union(groups: Sequence[Group]) -> Group:
