@@ -382,7 +382,8 @@ class WatchedMachine(StateMachine):
                 self._watch.compared.called(command.object_id, self.next_slot, self._scheduler.now_s)
             self._watch.counts["commands"] += self._me.index == 0
         super()._execute(session, entry, command)
-        is_deferred = session.id in self.state.sessions and not session.has_executed((entry.seq,))
+        is_recorded = entry.seq in session.answers or entry.seq in session.parked
+        is_deferred = entry.may_defer and session.id in self.state.sessions and not is_recorded
         if self.is_watched and not is_deferred:
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
         self._watch.counts["deferred"] += is_deferred and self._me.index == 0
