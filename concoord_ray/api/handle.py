@@ -234,15 +234,17 @@ class Method(Generic[P, R]):
     ) -> R:
         """Make a call for ``aio``. ``maker`` is the task that has called that, and ``number`` the coroutine's."""
         is_blocked = maker is asyncio.current_task()
-        if is_blocked and _coroutines.last_started != number - 1:
-            await asyncio.sleep(0)  # The call before this one may be in a task that has not started yet.
+        # The call before this one may be in a task that has not started yet. A release does not wait for that, or a
+        # cancellation could come before it is sent.
+        if is_blocked and _coroutines.last_started != number - 1 and not self._flags & GIVES_BACK:
+            await asyncio.sleep(0)
         _coroutines.last_started = number
         connection = self._handle.concoord_connection()
         window = connection.client.windows[self._flags & PARKS]
         if (window.is_full or window.waiting) and not self._flags & GIVES_BACK:
             await window.turn()
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
-        result: R = await connection.client.run_async(call, None if refs is None else refs.begin)
+        result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
         return result
 
     @overload

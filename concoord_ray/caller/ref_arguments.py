@@ -38,10 +38,19 @@ class RefArguments:
         self._refs = refs
         self._handles = handles
         self._prepare = prepare
-        self._error: Reply | None = None
+        #: The error of a ref, or that of pickling a value.
+        self._error: BaseException | None = None
 
-    def begin(self, call: PendingCall) -> None:
-        """Start the call, now or when the refs are ready."""
+    async def run_async(self, call: PendingCall) -> Any:
+        """Start the call, and await its result. The error of a ref is raised as ``await ref`` would raise it."""
+        try:
+            return await self._connection.client.run_async(call, self._begin)
+        except Exception:
+            if self._error is None:
+                raise
+        raise self._error
+
+    def _begin(self, call: PendingCall) -> None:
         if self.fill(call):
             self._connection.client.begin(call)
         else:
@@ -57,7 +66,7 @@ class RefArguments:
             values = [ref.future().result() for ref in self._refs] if is_on_loop else ray.get(self._refs)
             call.command = self._with_values(call, values)
         except Exception as error:  # Whatever the task raised, or the pickling of its value.
-            self._error = _as_reply(error)
+            self._error = error
             return False
         self.is_used = True
         return True
@@ -67,7 +76,7 @@ class RefArguments:
         client = self._connection.client
         self.is_used = True
         if self._error is not None:  # It ends without being held, and so holds back no other call.
-            client.on_loop(client.tracker.complete, call, self._error)
+            client.on_loop(client.tracker.complete, call, _as_reply(self._error))
             return
         call.lacks_arguments = True
         client.begin(call)
@@ -80,6 +89,7 @@ class RefArguments:
             try:
                 outcome = self._with_values(call, [future.result() for future in futures])
             except BaseException as error:  # As in ``fill``. No Ctrl-C reaches this thread.
+                self._error = error
                 outcome = _as_reply(error)
             futures.clear()
             client.on_loop(client.tracker.complete, call, outcome)

@@ -11,10 +11,11 @@ pair of calls is kept in order by another means:
 - **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``session``), and the
   state machine executes it only after the first.
 - **Write, then read.** The read waits here until the write has had its turn.
-- **Read, then write.** The write waits here for the read's reply. If that read is still waiting itself, it goes through
-  the log instead, or a caller that alternates between the two would pay a round trip for each call.
+- **Read, then write.** The write waits here for the read's reply. So a caller that alternates between the two pays a
+  round trip for each call. A read of a shipped class avoids that by going through the log, if it is still waiting
+  itself. A user's read never does: it may write a file, which every replica would then do.
 - **Read, then read.** Both are sent at once. If the second is answered first, it may have seen an older state, and is
-  made again through the log.
+  sent again when the first is answered.
 
 This module does no I/O. It runs on the client's loop.
 """
@@ -25,6 +26,7 @@ import heapq
 from collections import OrderedDict
 
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.protocol.commands import Call
 
 #: A set of calls in order. Unlike a dict, it finds its first item quickly after many were removed from the front.
 _Calls = OrderedDict[PendingCall, None]
@@ -43,7 +45,7 @@ class CallOrder:
         self._line: dict[int, PendingCall] = {}
         #: Those places as a heap. It may still have the places of calls that have left.
         self._places: list[int] = []
-        #: The pipelined reads that have joined the line since its last pipelined write.
+        #: The pipelined reads of shipped classes that have joined the line since its last pipelined write.
         self._last_reads: _Calls = OrderedDict()
         #: The reads that are waited for. Nothing has to follow them, so they wait beside the line, and hold nobody up.
         self._beside: _Calls = OrderedDict()
@@ -65,6 +67,12 @@ class CallOrder:
         """Return the calls that wait to be sent."""
         return [*self._line.values(), *self._beside]
 
+    def reads_before_writes(self) -> list[PendingCall]:
+        """Return the pipelined reads, sent or not, if any write waits to be sent."""
+        if all(call.readonly for call in self._line.values()):
+            return []
+        return [*self._reads, *(call for call in self._line.values() if call.readonly)]
+
     def admit(self, call: PendingCall) -> bool:
         """Give a new call its place. Return True if it may be sent now; otherwise it waits for ``take_next``."""
         self._last_made = call.place = self._last_made + 1
@@ -80,7 +88,8 @@ class CallOrder:
             return True
         self._join_line(call)
         if call.readonly:
-            self._last_reads[call] = None
+            if _is_shipped(call):
+                self._last_reads[call] = None
         elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases come too seldom to be worth a log entry.
             while self._last_reads:
                 self._last_reads.popitem()[0].send_through_log()
@@ -167,7 +176,8 @@ class CallOrder:
 
     def _may_send(self, call: PendingCall) -> bool:
         if call.readonly:
-            return not self._writes
+            # If it were sent behind other reads again, it could be answered too early again and again.
+            return not self._writes and not (call.was_early and self._reads)
         if self._reads:
             return False
         # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.
@@ -184,6 +194,11 @@ class CallOrder:
 
     def _note_if_clear(self) -> None:
         self.is_clear = not (self._writes or self._reads or self._line or self._beside)
+
+
+def _is_shipped(call: PendingCall) -> bool:
+    """Return whether a call is of one of this package's methods. Only a user's own method has a help text."""
+    return call.about is not None and type(call.command) is Call and call.command.method not in call.about.about.help
 
 
 def _first(calls: _Calls) -> PendingCall:

@@ -328,6 +328,9 @@ class CallTracker(LeaderClient):
         if self._has_queued or (self.session_id and self.requests.leader is not None):
             if self._session is not None:  # The leader holds back loose output until it has had a ``KeepAlive``.
                 self._session.tick(time.monotonic(), self.limits)
+            # The process waits only briefly for its end, and a slow read must not cost it the writes behind that.
+            for read in self._order.reads_before_writes():
+                self.cancel(read, self.closed_error(may_have_run=False))
             call = PendingCall(CloseSession())
             call.on_end = lambda _: done()
             self.begin(call)
@@ -573,8 +576,11 @@ class CallTracker(LeaderClient):
                 self._expired(None, ending)
         elif not isinstance(ending, Reply):
             self._failed(call, ending)
-        elif call.readonly and self._needs_log(call, ending):
-            call.send_through_log()
+        elif call.readonly and type(call.command) is Call and is_refused_as(ending, ProtocolViolation):
+            call.send_through_log()  # It has to store something, or an upgrade has changed its method.
+            self._send_again(call)
+        elif call.readonly and call.is_pipelined and self._order.is_early(call):
+            call.was_early = True
             self._send_again(call)
         else:
             if ending.outcome is REFUSED:
@@ -583,13 +589,6 @@ class CallTracker(LeaderClient):
                 self._was_executed(call, ending)
             if type(call.command) is Cancel and not call.command.timed_out:
                 self._finish(self._cancelling.pop((ending.session, call.command.seq)))
-
-    def _needs_log(self, read: PendingCall, reply: Reply) -> bool:
-        """Return whether the reply to a read does not count, and the read has to go through the log."""
-        if read.is_pipelined and self._order.is_early(read):
-            return True
-        # It has to store something, or an upgrade has changed its method.
-        return reply.outcome is REFUSED and type(read.command) is Call and is_refused_as(reply, ProtocolViolation)
 
     def _was_executed(self, call: PendingCall, reply: Reply) -> None:
         if not self._order.is_clear:

@@ -179,6 +179,8 @@ class PendingCall:
     #: The call's rank in the order of its process (``call_order``), and since when it has waited for its turn there.
     place = 0
     queued_at_s = 0.0
+    #: Whether it is a read that was answered before an earlier one, and so is sent again.
+    was_early = False
     #: Whether ``ObjectRef``s among its arguments are not ready yet (``held_calls``).
     lacks_arguments = False
     #: The caller of a command that is for an object, and is no ``Call``.

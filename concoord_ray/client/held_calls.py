@@ -54,7 +54,9 @@ class HeldCalls:
     def add(self, call: PendingCall) -> None:
         """Hold a call that lacks arguments, or that another one ``holds_back``."""
         key = _caller_and_object(call)
-        if key is None or (key not in self.queues and call.about is not None and allows_out_of_order(call.about)):
+        # While a call is waited for, the later calls of its thread are those of other asyncio tasks.
+        may_be_passed = not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
+        if key is None or (key not in self.queues and may_be_passed):
             key = call  # A queue of its own, which no later call joins.
         self._key_of[call] = key
         self.queues.setdefault(key, OrderedDict())[call] = None

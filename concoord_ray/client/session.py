@@ -308,7 +308,8 @@ class _Pending(msgspec.Struct, gc=False):
     persists: bool = False
     #: Whether ``Entry.after`` is final. It is set when the request is first sent.
     has_place: bool = False
-    #: Whether later requests may name it in ``Entry.after``.
+    #: Whether it joins the chain then; and whether it has, so that later requests may name it in ``Entry.after``.
+    is_pipelined: bool = False
     is_in_chain: bool = False
     #: Whether it was given up, and is only the no-op that keeps the chain whole.
     is_void: bool = False
@@ -412,6 +413,7 @@ class RequestSender:
         pending = self._pending[key] = _Pending(
             message, now_s, self._orders, 1 if was_sent else 0, command=command, persists=persists
         )
+        pending.is_pipelined = message.entry.may_defer
         if self._waiting:
             self.drop(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
             self._wait(key, pending)
@@ -599,7 +601,7 @@ class RequestSender:
         if now_s - pending.deferred_at_s >= self._config.quorum_timeout_s:
             # The requests behind it have waited too. If each waited as long again, a burst could take hours to fail.
             for other in self._pending.values():
-                if other.is_in_chain:
+                if other.is_pipelined:
                     other.message = Request(replace(other.message.entry, may_defer=False))
         self._back_off(key, pending, now_s)
 
@@ -694,7 +696,7 @@ class RequestSender:
         ends = self._chain_ends.get(entry.session, ())
         if ends:
             pending.message = Request(replace(entry, after=ends))
-        if entry.may_defer:
+        if pending.is_pipelined:
             pending.is_in_chain = True
             # The copy that the fast path has sent follows nothing, so its execution says nothing about the others.
             self._chain_ends[entry.session] = (*ends, entry.seq) if pending.sent else (entry.seq,)

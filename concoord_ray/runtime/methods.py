@@ -135,7 +135,6 @@ def readonly(method: _F) -> _F:
     """Mark a method that changes nothing. Its calls bypass the log, and are still linearizable.
 
     The method runs only on the leader, after a majority of acceptors has confirmed the leadership. A retry is safe.
-    A call goes through the log after all if that keeps its caller's order at less cost, as between two ``.remote()``s.
     """
     if hasattr(method, _GUARD):
         raise TypeError(f"{method.__name__} is guarded by @when, so it cannot be @readonly: a read cannot wait")

@@ -19,6 +19,7 @@ from concoord_ray.protocol.commands import (
     Call,
     Delete,
     Entry,
+    Help,
     MethodFlag,
     ObjectInfo,
     Outcome,
@@ -134,10 +135,19 @@ def test_a_write_waits_for_an_earlier_read(caller: Caller) -> None:
     assert caller.out() == ["w1"]
 
 
-def test_a_read_between_two_writes_goes_through_the_log(caller: Caller) -> None:
+def test_a_shipped_read_between_two_writes_goes_through_the_log(caller: Caller) -> None:
     for name in ("w1", "r1", "w2", "r2"):
         caller.make(name)
     assert caller.out() == ["w1", "r1!", "w2"]
+
+
+def test_a_users_read_never_does(caller: Caller) -> None:
+    own = replace(FIRST, about=About(help={"r1": Help("", None)}))
+    for name in ("w1", "r1", "w2"):
+        caller.make(name, about=own)
+    for name in ("w1", "r1", "w2"):
+        assert caller.out() == [name]
+        caller.reply(name)
 
 
 def test_a_read_that_is_answered_before_an_earlier_one_is_made_again(caller: Caller) -> None:
@@ -145,7 +155,17 @@ def test_a_read_that_is_answered_before_an_earlier_one_is_made_again(caller: Cal
     caller.out()
     caller.reply("r2", "r1", "r3")
     assert [call.ending is not None for call in calls] == [True, False, False, False]
-    assert caller.out() == ["r2!", "r3!", "w1"]
+    for name in ("r2", "r3"):
+        assert caller.out() == [name]
+        caller.reply(name)
+    assert caller.out() == ["w1"]
+
+
+def test_a_process_that_ends_gives_up_the_reads_that_its_writes_wait_for(caller: Caller) -> None:
+    caller.make("r1")
+    caller.make("w1")
+    caller.step(caller.tracker.close_session, lambda: None)
+    assert caller.out() == ["r1", "w1", "CloseSession"]
 
 
 @pytest.mark.parametrize("flags", [MethodFlag.PARKS, MethodFlag.PLAIN])
@@ -219,6 +239,18 @@ def test_a_deferred_call_keeps_its_number_and_is_refused_in_the_end(sent: Sent) 
         call.result()
 
 
+def test_the_calls_behind_a_deferred_one_do_not_each_wait_as_long_again(sent: Sent) -> None:
+    caller = Caller(sent, quorum_timeout_s=1e-6)
+    caller.make("w1")
+    caller.out()
+    caller.refuse("w1", DEFERRED)
+    caller.make("w2")
+    caller.refuse("w1", DEFERRED)
+    caller.pass_time(10)
+    assert caller.out() == ["w1", "w2"]
+    assert (caller.entries["w2"].may_defer, caller.after("w2")) == (False, ["w1"])
+
+
 def test_the_calls_of_an_idle_session_that_has_expired_keep_their_order_in_the_next(caller: Caller) -> None:
     caller.make("w1")
     caller.make("w2")
@@ -258,6 +290,12 @@ def test_a_call_without_its_arguments_holds_back_only_its_threads_calls_to_that_
     assert caller.out() == ["w4", "w5", "w6"]
     caller.step(caller.tracker.complete, held, held.command)
     assert caller.out() == ["w1", "w2", "w3"]
+
+
+def test_an_awaited_call_without_its_arguments_holds_back_no_other_task(caller: Caller) -> None:
+    caller.make("w1", owner="1/5", waits=True, lacks_arguments=True)
+    caller.make("w2", owner="1/6")
+    assert caller.out() == ["w2"]
 
 
 def test_a_call_that_times_out_without_its_arguments_frees_those_behind_it(caller: Caller) -> None:

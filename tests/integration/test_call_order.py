@@ -132,6 +132,27 @@ async def test_an_awaited_call_follows_those_that_were_given_to_tasks() -> None:
     await asyncio.gather(*tasks)
 
 
+async def test_an_awaited_call_raises_the_error_of_its_argument_as_ray_does() -> None:
+    history = new()
+    failing = history.blob.remote("no number")
+    for _ in ("not ready, most likely", "ready"):
+        with pytest.raises(ray.exceptions.RayTaskError) as caught:
+            await history.add.aio(failing)
+        assert isinstance(caught.value, TypeError)
+
+
+async def test_a_release_is_sent_although_its_task_is_cancelled_at_once() -> None:
+    lock, counter = new(concoord.Lock), new(concoord.Counter)
+    await lock.acquire.aio()
+    earlier = asyncio.create_task(counter.increment.aio())
+    this = asyncio.current_task()
+    assert this is not None
+    this.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await lock.release.aio()
+    assert (await earlier, await lock.locked.aio()) == (1, False)
+
+
 def test_dropping_the_ref_of_a_waiting_get_still_cancels_it() -> None:
     items = new(concoord.Queue, name="dropped get")
     ref = items.get.remote()
