@@ -100,6 +100,18 @@ class Copies:
         else:
             self.released.append(reply)
 
+    def holds_later_read(self, reply: Reply) -> bool:
+        """Return whether a later read of the same session has run first, as it may if this one has asked for the time.
+
+        This reply must then be held too. The client repeats a read that is answered out of turn, but only if the
+        replies show it the order in which the reads have run (Rule R8).
+        """
+        if not (self._own or self.released):
+            return False
+        held = [*self.released, *(other for own in self._own for other, _ in own.reads)]
+        # Reads are numbered from -1 downwards.
+        return any(type(other) is Reply and other.session == reply.session and other.seq < reply.seq for other in held)
+
     def commit(self) -> tuple[StateCopy, StateCopy | None] | None:
         """Release what has waited for copies that are committed now.
 

@@ -590,7 +590,7 @@ class Supervisor:
         replies: list[Reply | Reading] = []
         if response.replies:
             for index, (reply, read) in enumerate(zip(response.replies, self._reads, strict=False)):
-                if reply is not None and index in response.held_reads:
+                if reply is not None and (index in response.held_reads or self._copies.holds_later_read(reply)):
                     self._copies.hold(reply, read)
                 else:
                     replies.append(reply or read)

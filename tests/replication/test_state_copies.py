@@ -38,6 +38,14 @@ def test_a_read_waits_for_the_newest_copy_that_it_may_have_seen() -> None:
     assert copies.released == [reply(5), reply(6), reply(-1)]
 
 
+def test_a_read_does_not_pass_a_later_one_of_its_session_that_has_run_before_it() -> None:
+    copies = with_own(FIRST)
+    copies.hold(reply(-2), READING)
+    for _ in ("held", "released, and not sent yet"):
+        assert [copies.holds_later_read(reply(seq)) for seq in (-1, -3)] == [True, False]
+        decide(copies, 7, FIRST)
+
+
 def test_another_leaders_copy_drops_the_replies_and_has_the_reads_run_again() -> None:
     copies = with_own(FIRST, SECOND)
     copies.hold(reply(-1), READING)
