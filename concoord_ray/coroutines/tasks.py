@@ -312,6 +312,11 @@ class Tasks(Primitive):
         task.waiters.append(next(reversed(self._queue)))
         return parked
 
+    def waiter_of(self, task: Task) -> Waiter | None:
+        """Return the parked call that has started a task, perhaps through other tasks; None if it waits no more."""
+        starter = self.pending.get(task.starter)
+        return starter.waiters[-1] if isinstance(starter, CallTask) and starter.waiters else None
+
     def ended(self, task: Task) -> None:
         """Answer the calls that wait for a task that has just ended, or note its exception."""
         del self.pending[task.number]

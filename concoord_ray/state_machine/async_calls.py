@@ -88,7 +88,9 @@ def _run(calls: Calls, callback: coroutines.Callback) -> int:
     calls.tick(object_id, max(0, callback.lead_ns - calls.lead_ns(object_id)))
     context = CallContext(calls, 0, 0, "", object_id)
     context.begin_user_code()
+    calls.resumed = None if task is None else task.owner.waiter_of(task)
     error = run(context, _call, (callback.function, callback.args))
+    calls.resumed = None
     calls.tick(object_id)
     if error is not None:
         calls.report_error(object_id, f"the {'callback' if task is None else 'task'} {name}", error)

@@ -128,6 +128,8 @@ class Calls(TableEffects):
         #: The results of the slots that were executed since the replica last took them.
         self.applied = Applied()
         self.output = OutputBuffer(config)
+        #: While an async method goes on after an ``await``: its parked call, which gets what it prints.
+        self.resumed: Waiter | None = None
         #: The slot and entry that are being executed.
         self.marker = MARKER
         #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
@@ -832,10 +834,11 @@ class Calls(TableEffects):
         record = self.state.objects.record(call.object_id)
         printed = Printed("" if record is None else record.info.class_name, is_stderr, data)
         last_caller = 0 if record is None else record.last_caller
+        caller = self.resumed or call
         # A guard or a migration prints for the entry that has set it off. A timer has no entry.
-        session = self.state.sessions.get(call.session or self.marker.session or last_caller)
+        session = self.state.sessions.get(caller.session or self.marker.session or last_caller)
         if session is not None and session.shows_output:
-            self.output.write(self.state.next_slot, session.id, call.seq, printed)
+            self.output.write(self.state.next_slot, session.id, caller.seq, printed)
         elif call.effects.is_in_log:
             self.output.write(self.state.next_slot, 0, 0, printed)
         else:

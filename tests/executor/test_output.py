@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -165,6 +166,31 @@ def test_waiting_and_woken_calls_print_in_their_own_process(here: Members) -> No
         waiting.result(PATIENCE_S)
     assert of_waiter == ["(Talker) begins to wait", "(Talker) has entered"]
     assert of_opener == ["(Talker) opens"]
+
+
+class AsyncTalker:
+    def __init__(self) -> None:
+        self.event = asyncio.Event()
+
+    async def wait(self) -> None:
+        print("begins to wait")
+        await self.event.wait()
+        print("has woken")
+
+    async def open(self) -> None:
+        self.event.set()
+        print("opens")
+
+
+def test_an_async_method_prints_in_its_own_caller_after_it_has_waited(here: Members) -> None:
+    talker = here.create(AsyncTalker).object_id
+    with caller(here) as (waiter, of_waiter), caller(here) as (opener, of_opener):
+        waiting = waiter.submit(calling(talker, "wait"), flags=PARKS)
+        until(lambda: of_waiter)
+        opener.call(calling(talker, "open"))
+        waiting.result(PATIENCE_S)
+    assert of_waiter == ["(AsyncTalker) begins to wait", "(AsyncTalker) has woken"]
+    assert of_opener == ["(AsyncTalker) opens"]
 
 
 def test_a_timer_prints_in_the_last_caller(here: Members, capsys: pytest.CaptureFixture[str]) -> None:
