@@ -21,11 +21,13 @@ from concoord_ray.protocol.reports import with_defaults_for_old_pickles
 from concoord_ray.ray_private.self_test import untested_release
 from concoord_ray.roles.limits import limit_warnings
 from concoord_ray.roles.member_directory import ArchiveReport, MemberReport, gateway_index
-from concoord_ray.roles.slow_log import ADVICE
+from concoord_ray.roles.slow_log import advice_on
 
 _LOOK_AGAIN_S = 0.1
 #: How long the status waits for the members' answers while some are starved of CPU.
 _STARVED_TIMEOUT_S = 10.0
+#: How much longer the status waits for a silent replica, if no other says that it leads.
+_LATE_LEADER_S = 4.0
 #: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
 _NOTED_SHARE = 0.1
 #: How long the status of a guest waits for the other cluster's directory.
@@ -138,7 +140,7 @@ class EnsembleStatus:
 def gather_status(plan: Plan) -> EnsembleStatus:
     """Ask all members at once, and return what they report; wait about a second for those that do not answer.
 
-    While members are starved of CPU the wait is longer, or they would seem dead.
+    While members are starved of CPU the wait is longer, or they would seem dead. So is the wait for a leader.
     """
     if (relay := find_relay()) is not None:
         return relay.run(gather_status, plan)
@@ -147,6 +149,10 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     starved = [] if run is None else _starvation_notes(run, nodes)
     timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
     reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
+    replicas = [member for member in layout.members(plan.config) if member[0] is Role.REPLICA]
+    is_any_silent = any(member not in reports and member not in faults for member in replicas)
+    if is_any_silent and not any(report.is_leader for report in reports.values()):  # The leader may just be late.
+        reports |= actors.find_leader(plan, replicas, _LATE_LEADER_S)
     own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     own = dataclasses.replace(own, warnings=(*_closed_ports(_unreached(plan, reports.values())), *own.warnings))
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
@@ -384,7 +390,7 @@ def _stalls(reports: Collection[MemberReport]) -> list[str]:
 
 def _slow_methods(load: ExecutorLoad) -> list[str]:
     slow = [each for each in load.methods if each.longest_s and each.share >= _NOTED_SHARE]
-    return [f"{each.method} is slow, up to {each.longest_s:.2f} s a call. {ADVICE}" for each in slow]
+    return [f"{each.method} is slow, up to {each.longest_s:.2f} s a call. {advice_on(each.method)}" for each in slow]
 
 
 def _member_status(

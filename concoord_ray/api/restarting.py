@@ -23,7 +23,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +60,7 @@ from concoord_ray.roles.member_directory import MemberReport
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.05
+_ASK_AGAIN_S = 0.5
 #: How long a member may take to answer, and how long step 4 may take beyond the timeout.
 _ANSWER_S, _TIDY_S = 10.0, 120.0
 #: The old acceptors go on for so long, so that the leader can log its last digests and copies (Rules R25, R28).
@@ -83,13 +84,42 @@ def restart(
 
     Raises ConfigurationError if the new members cannot start or cannot load the state within ``timeout_s``, and
     QuorumLost if the old ones have no leader. The old members then go on. If this process is interrupted or dies, a
-    restart whose members have started goes on. Safe to repeat.
+    restart whose members have started goes on. A second restart waits for the first. Safe to repeat.
     """
     check_has_members("restart()")
     name, until_s = or_default(name), time.monotonic() + timeout_s
     if not ray.is_initialized():
         ray.init()
     actors.check_is_in_cluster("restart()")
+    with _one_at_a_time(name, until_s):
+        return _restart(name, settings, until_s, new_secret=new_secret)
+
+
+@contextlib.contextmanager
+def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
+    """Wait until no other call restarts the ensemble. It would take our waiting members for abandoned ones."""
+
+    class Restarter:  # A local class is sent by value, to nodes of any release.
+        """Only the name of this actor matters. Ray gives it to one process, and frees it if that process dies."""
+
+    turns = ray.remote(Restarter).options(
+        name=f"restart of {name}", namespace=gcs.NAMESPACE, num_cpus=0, resources=actors.on_head()
+    )
+    turn: Any = None
+    while turn is None:
+        try:
+            turn = turns.remote()
+        except ValueError:  # The name is taken.
+            if time.monotonic() > until_s:
+                raise CallTimeout(f"Another call is still restarting {name!r}. Call restart() again later.") from None
+            time.sleep(_ASK_AGAIN_S)
+    try:
+        yield
+    finally:
+        ray.kill(turn)
+
+
+def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret: bool) -> Ensemble:
     _finish_last_restart(name, until_s)
     client = connection_to(name).client
     gcs.check_is_owner(name, "restart()")

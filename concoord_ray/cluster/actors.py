@@ -17,6 +17,7 @@ import gc
 import logging
 import os
 import threading
+import time
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
@@ -321,6 +322,19 @@ def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIM
         else:
             described.faults[refs[ref]] = said
     return described
+
+
+def find_leader(plan: Plan, replicas: Sequence[Key], timeout_s: float) -> dict[Key, MemberReport]:
+    """Ask replicas for their reports until one says that it leads. Return its report by its key, or nothing."""
+    asked = {actor.describe.remote(): member for member, actor in find_members(plan, replicas).items()}
+    until_s = time.monotonic() + timeout_s
+    while asked and (ready := ray.wait(list(asked), timeout=max(0.0, until_s - time.monotonic()))[0]):
+        member = asked.pop(ready[0])
+        with contextlib.suppress(ray.exceptions.RayError):  # It has failed, so it does not lead.
+            said = _decode_described(ray.get(ready[0]))
+            if isinstance(said, MemberReport) and said.is_leader:
+                return {member: said}
+    return {}
 
 
 def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:

@@ -17,6 +17,7 @@ _LAYOUT = struct.Struct("=4q126sBqx")
 SIZE_BYTES = _LAYOUT.size
 _pack_into = _LAYOUT.pack_into
 _CAUSE_CHARACTERS = 1000
+_ACTIVITIES = {"__getstate__": "pickling", "__setstate__": "unpickling"}
 
 
 class Position(NamedTuple):
@@ -36,6 +37,11 @@ class Position(NamedTuple):
     is_collecting: bool
     #: The session whose entry or read is being executed; 0 if there is none.
     session: int = 0
+
+    @property
+    def activity(self) -> str:
+        """The method's name for the status. Pickling is marked by the name of its hook, which most classes lack."""
+        return _ACTIVITIES.get(self.method, self.method)
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> FaultRecord:
         """Return a fault record that blames this code."""

@@ -26,10 +26,19 @@ _REPORT_FROM_S = 1.0
 #: ``SlowLog.in_the_way`` still names a slow method for this long after the method has returned.
 _IN_THE_WAY_S = 1.0
 
-ADVICE = (
+_ADVICE = (
     "An ensemble executes one call at a time, so all its other calls wait meanwhile. Do the slow work in the caller, "
     "or give that class an ensemble of its own: Class.options(ensemble='another')."
 )
+_ADVICE_ON_PICKLING = (
+    "Replicas read or load an object's state to compare, copy or save it, and all calls wait meanwhile. Keep that "
+    "state smaller, or give its class an ensemble of its own: Class.options(ensemble='another')."
+)
+
+
+def advice_on(method: str) -> str:
+    """Return what to do about a slow method, which is named as in ``MethodTime``."""
+    return _ADVICE_ON_PICKLING if method.startswith(("pickling of ", "unpickling of ")) else _ADVICE
 
 
 @dataclass(slots=True)
@@ -135,7 +144,8 @@ class SlowLog:
         if counted_s >= _REPORT_FROM_S and not any(method in each.reported for each in self._periods):
             period.reported.add(method)
             longest_s = self._longest_s(method)
-            self._lines.append(f"{method} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call. {ADVICE}")
+            finding = f"{method} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call."
+            self._lines.append(f"{finding} {advice_on(method)}")
 
     def _longest_s(self, method: str) -> float:
         return max(period.longest_s.get(method, 0.0) for period in self._periods)
@@ -151,4 +161,4 @@ def _largest(times_s: Iterable[tuple[str, float]], length_s: float) -> tuple[tup
 
 def _name_of(at: Position) -> str:
     """Return "Class.method". For a name without a class, such as "migrate" or "__del__", return "NAME of object ID"."""
-    return at.method if "." in at.method else f"{at.method} of object {at.object_id}"
+    return at.method if "." in at.method else f"{at.activity} of object {at.object_id}"

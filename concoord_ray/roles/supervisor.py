@@ -381,7 +381,7 @@ class Supervisor:
             snapshots.abandon()
             self._advance()
         at = watchdog.position
-        self.executing = at.method if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
+        self.executing = at.activity if at is not None and watchdog.running_s >= _EXECUTING_REPORT_S else ""
         is_stuck = at is not None and watchdog.running_s >= self._boot.config.election_timeout_s
         self.stuck_slot = self._slot_of(at) if at is not None and is_stuck else None
         self.slow_log.sample(at if self._restoring is None else None, watchdog.running_s, passed_s)

@@ -80,6 +80,13 @@ def test_the_page_loads_nothing_from_other_sites(server: Server) -> None:
     assert "innerHTML" not in page
 
 
+def test_a_fencing_token_stays_on_one_line(server: Server) -> None:
+    """Elsewhere the page may break a word, since names can be long."""
+    page = get(server, "")[2]
+    assert 'make("span", "soft detail", detail)' in page
+    assert ".detail { white-space: nowrap; }" in page
+
+
 def test_the_state_shows_silent_members_and_the_last_error(server: Server, ensemble: Ensemble) -> None:
     state = state_when(server, lambda state: state["uses"]["error"] and state["status"]["seen"])
     assert state["status"]["seen"]["replicas"][0]["state"] == "does not answer"

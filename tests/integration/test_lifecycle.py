@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
+from unittest import mock
 
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray.cluster import actors, gcs, members
+from concoord_ray.paxos.messages import Role
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Tally
+from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
@@ -151,3 +154,14 @@ def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, ensemb
 def _live_groups() -> list[dict[str, object]]:
     table: dict[str, dict[str, object]] = ray.util.placement_group_table()
     return [group for group in table.values() if group["state"] != "REMOVED"]
+
+
+def test_the_status_waits_for_a_leader_that_answers_late(ensemble: concoord.Ensemble) -> None:
+    leading = until(lambda: ensemble.status().leader)
+    describe = actors.describe
+
+    def without_the_leader(plan: gcs.Plan, asked: list[actors.Key], timeout_s: float) -> actors.Described:
+        return describe(plan, [member for member in asked if member != (Role.REPLICA, leading.index)], timeout_s)
+
+    with mock.patch.object(actors, "describe", without_the_leader):
+        assert ensemble.status().leader is not None

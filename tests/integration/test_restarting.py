@@ -114,6 +114,19 @@ def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Pat
     concoord.flush(NAME)
 
 
+def test_a_second_restart_waits_for_the_first(own_ensemble: MakeEnsemble) -> None:
+    own_ensemble(NAME, acceptors=1, replicas=1)
+    counter = named(concoord.Counter, "count")
+    counter.increment()
+    with ThreadPoolExecutor() as threads:
+        first = threads.submit(concoord.restart, NAME, max_objects=777)
+        until(lambda: first.done() or gcs.find_beside(NAME), interval_s=0.01)
+        concoord.restart(NAME, max_sessions=888)
+        first.result()
+    config = current_plan().config
+    assert (config.max_objects, config.max_sessions, counter.increment()) == (777, 888, 2)
+
+
 def switch_and_die(*arguments: Any) -> None:
     """End the reconciler when the old members have stopped serving, and the new ones have no state yet."""
     with mock.patch.object(members, "build", side_effect=lambda *_: os._exit(1)):

@@ -30,6 +30,16 @@ def test_a_slow_method_gets_one_line_with_advice_in_half_a_minute() -> None:
     assert len(log.take_lines()) == 1
 
 
+@pytest.mark.parametrize(("hook", "named"), [("__getstate__", "pickling"), ("__setstate__", "unpickling")])
+def test_slow_pickling_is_not_blamed_on_a_hook_that_the_class_may_lack(hook: str, named: str) -> None:
+    log = SlowLog(0.1)
+    run(log, hook, 2.0, kind=FaultKind.PICKLING)
+    (line,) = log.take_lines()
+    assert [each.method for each in log.load().methods] == [log.in_the_way] == [f"{named} of object 7"]
+    assert hook not in line
+    assert "Keep that state smaller" in line
+
+
 def test_quick_calls_a_hiccup_and_a_first_constructor_get_no_line() -> None:
     log = SlowLog(0.1)
     run(log, "Counter.increment", TICK_S, times=500)

@@ -146,6 +146,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
     monkeypatch.setattr(ensemble, "retry_missing_code", lambda _: None)
     monkeypatch.setattr(actors, "describe", it.describe)
+    monkeypatch.setattr(actors, "find_leader", lambda *_: {})
     monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)
     monkeypatch.setattr(actors, "seed", it.seed)
     monkeypatch.setattr(actors, "announce_view", lambda *_: None)

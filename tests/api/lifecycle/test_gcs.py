@@ -13,7 +13,6 @@ import pytest
 from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
-from concoord_ray.api.restarting import restart
 from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Run
@@ -208,7 +207,7 @@ def test_a_run_of_the_last_release_is_not_stopped_or_started(cluster: Cluster, r
     assert (cluster.store.records, cluster.running) == (before, set())
 
 
-@pytest.mark.parametrize("refused", [shutdown, recover, init, restart])
+@pytest.mark.parametrize("refused", [shutdown, recover, init, status])
 def test_a_run_of_a_release_before_the_last_is_left_alone(cluster: Cluster, refused: Callable[[str], Any]) -> None:
     plan = plan_of()
     assert gcs.propose(Run(plan), gcs.find_record("here"))
