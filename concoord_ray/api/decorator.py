@@ -65,6 +65,7 @@ from concoord_ray.cluster import gcs
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
 from concoord_ray.coroutines.checks import async_functions, refusals, shared_primitives
+from concoord_ray.coroutines.source import has_async_code
 from concoord_ray.errors import (
     ConfigurationError,
     NoSuchObject,
@@ -85,6 +86,7 @@ from concoord_ray.pickling.code_versions import (
     read_again,
     replicable,
     required_packages,
+    sent_functions,
     version_of,
 )
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
@@ -667,9 +669,13 @@ def _uses_asyncio(cls: type) -> bool:
 def _check_async(cls: type, determinism: Determinism) -> None:
     """Attach their source to a class's async functions, and raise NotDeterministic for an await that cannot work."""
     found = async_functions(cls, goes_by_value)
-    for function in found:  # The file may be edited before the class is sent, or Ray may take it to another node.
-        function.__code__ = with_source(function.__code__)
-    if found and determinism == "refuse":
+    if not found:
+        return
+    # The file may be edited before the class is sent, or Ray may take the class to another node first.
+    for function in sent_functions(cls):
+        if has_async_code(function.__code__):
+            function.__code__ = with_source(function.__code__)
+    if determinism == "refuse":
         told = [*shared_primitives(cls, found), *refusals(found, uses_asyncio=_uses_asyncio(cls))]
         if told:
             raise NotDeterministic("\n".join(told))

@@ -27,7 +27,10 @@ _IN_THE_CALLER = "Await it in the caller, and pass the result as an argument"
 
 
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
-    """Return the user's functions with async code among a class's methods, and among the functions that they name."""
+    """Return the user's functions with async code among a class's methods, and among the functions that they name.
+
+    Other classes are left out, since they may have async methods that only callers use.
+    """
     todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
     found: dict[FunctionType, None] = {}
     for member in todo:  # The loop appends to it.

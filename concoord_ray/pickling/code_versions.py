@@ -513,6 +513,11 @@ class _Graph:
         return {token for token, bit in zip(self.tokens, f"{self.reach[index]:b}"[::-1], strict=False) if bit == "1"}
 
 
+def sent_functions(cls: type) -> list[FunctionType]:
+    """Return all functions that are sent by value with a class."""
+    return [vertex for vertex in _Graph(cls).vertices if type(vertex) is FunctionType]
+
+
 def required_packages(cls: type) -> set[str]:
     """Return the top-level packages that replicas must import to run a class, except this one."""
     modules = {cls.__module__}

@@ -36,23 +36,27 @@ class Channel:
 class Party:
     """A producer or a consumer, as a Ray actor."""
 
-    def repeat(self, channel: Any, count: int, method: str, *args: int) -> None:
-        """Make calls, one after the other."""
+    def by_refs(self, channel: Any, count: int, method: str, *args: int) -> None:
+        """Make calls by ``.remote()``, one after the other."""
         for _ in range(count):
             ray.get(getattr(channel, method).remote(*args))
 
+    def directly(self, channel: Any, count: int, method: str, *args: int) -> None:
+        """Make direct calls, one after the other."""
+        for _ in range(count):
+            getattr(channel, method)(*args)
 
-def _stream(producer: Any, consumer: Any, channel: Any, count: int) -> None:
-    ray.get([consumer.repeat.remote(channel, count, "get"), producer.repeat.remote(channel, count, "put", 1)])
+
+def _stream(parties: list[Any], how: str, channel: Any, count: int) -> None:
+    producer, consumer = (getattr(party, how) for party in parties)
+    ray.get([consumer.remote(channel, count, "get"), producer.remote(channel, count, "put", 1)])
 
 
 async def _wake_ups(replicated: Any, rounds: int) -> dict[str, Samples]:
-    waiters: set[asyncio.Task[Any]] = set()
+    waiters: list[asyncio.Task[Any]] = []
 
     def wait(channel: Any) -> None:
-        task = asyncio.ensure_future(channel.get.aio())
-        waiters.add(task)
-        task.add_done_callback(waiters.discard)
+        waiters.append(asyncio.ensure_future(channel.get.aio()))
 
     channels = {}
     for count in (10, 10_000):
@@ -84,13 +88,15 @@ def async_methods(ensemble: str, rounds: int) -> list[Row]:
     replicated = decorated.options(ensemble=ensemble)
     theirs = "producer and consumer, asyncio.Queue in an actor"
     ours = "producer and consumer, replicated asyncio.Queue"
+    by_refs = f"{ours}, by .remote()"
     party: Any = ray.remote(num_cpus=0)(Party)
-    stream = partial(_stream, party.remote(), party.remote())
+    stream = partial(_stream, [party.remote(), party.remote()])
     streams: dict[str, Callable[[int], object]] = {
-        theirs: partial(stream, actor.remote()),
-        ours: partial(stream, replicated.remote()),
+        theirs: partial(stream, "by_refs", actor.remote()),
+        ours: partial(stream, "directly", replicated.remote()),
+        by_refs: partial(stream, "by_refs", replicated.remote()),
     }
-    found = throughput_rows(throughputs(streams, rounds=rounds, calls=300), theirs, {ours: 1.0})
+    found = throughput_rows(throughputs(streams, rounds=rounds, calls=300), theirs, {ours: 1.0, by_refs: 1.0})
     waking = asyncio.run(_wake_ups(replicated, rounds))
     few, many = waking
     return [*found, *rows(waking, few, {many: 1.4})]

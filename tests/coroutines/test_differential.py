@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.pickling.state import without_collections
 from concoord_ray.protocol.commands import Cancel, Outcome
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.state_machine import async_calls
@@ -145,5 +146,6 @@ def test_our_loop_does_what_asyncio_does(seed: int, tmp_path: Path, monkeypatch:
     steps = script(seed)
     outcomes, seen = on_asyncio(module.Generated, steps)
     assert seen[0]
-    assert on_replicas(module.Generated, steps) == (outcomes, seen)
-    gc.collect()  # While that warning is ignored.
+    with without_collections():  # That warning must come while it is ignored, and not in the midst of other code.
+        assert on_replicas(module.Generated, steps) == (outcomes, seen)
+        gc.collect()

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import linecache
+import runpy
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -71,7 +74,7 @@ def test_a_waiting_call_shows_its_line_and_survives_a_restart(ensemble: LocalEns
     ensemble.restart()
     (waiting,) = concoord.inspect("meeting").use.waiting
     assert waiting.method == "meet"
-    assert waiting.name == f"suspended in Rendezvous.meet at {__file__}:29"
+    assert waiting.name == f"suspended in Rendezvous.meet at {__file__}:32"
     assert meeting.meet("b", 2) == ray.get(first) == ["a", "b"]
 
 
@@ -96,7 +99,7 @@ def test_an_upgrade_cancels_only_the_changed_functions(ensemble: LocalEnsemble, 
     met = meeting.meet.remote("a", 3)
     held = meeting.hold.remote(1000)
     ensemble.wait_for_waiters(2)
-    with pytest.warns(EditedClassWarning, match=r"changed code: 1 in Rendezvous.hold at .*test_handles.py:35\. To"):
+    with pytest.warns(EditedClassWarning, match=r"changed code: 1 in Rendezvous.hold at .*test_handles.py:38\. To"):
         concoord.upgrade(meeting, EditedRendezvous)
     with pytest.raises(concoord.CallCancelled, match="an upgrade has changed that function"):
         ray.get(held)
@@ -126,3 +129,27 @@ def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble) -> None:
         ray.get(late)
     queue.put(1)
     assert ray.get(got) == 1
+
+
+MODULE = """
+import asyncio
+import concoord_ray as concoord
+
+class Helper:
+    async def nap(self):
+        return await asyncio.sleep(0, "rested")
+
+@concoord.replicated
+class Sleeper:
+    async def rest(self):
+        return await Helper().nap()
+"""
+
+
+def test_a_class_needs_its_file_only_when_it_is_decorated(ensemble: LocalEnsemble, tmp_path: Path) -> None:
+    path = tmp_path / "sleeper.py"
+    path.write_text(MODULE)
+    sleeper = runpy.run_path(str(path))["Sleeper"]
+    path.unlink()
+    linecache.clearcache()
+    assert sleeper.remote().rest() == "rested"
