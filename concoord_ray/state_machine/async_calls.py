@@ -24,11 +24,12 @@ from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import run
 from concoord_ray.state_machine.tables.user_code import Code, Parts
 
-#: No new round begins after this many steps, which take some 30 ms.
-_STEPS_PER_TURN = 1000
+#: No new round begins after this many steps, which take some 15 ms.
+_STEPS_PER_TURN = 500
 #: A step that ends in ``sleep(0)`` counts as this many, since it is most likely part of a loop that polls.
-_STEPS_PER_SPIN = 10
-_PAUSE_NS = 1_000_000
+_STEPS_PER_SPIN = 20
+#: Several times as long as a turn of such a loop, so that other calls mostly find the executor idle.
+_PAUSE_NS = 5_000_000
 
 
 @stored("PostponedCallbacks")

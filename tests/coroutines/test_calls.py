@@ -245,7 +245,7 @@ def test_tasks_that_never_wait_let_other_calls_run(method: str) -> None:
     gate = client.create(Gate)
     client.park(gate, method)
     assert client.call(gate, "open") is None
-    assert results(client.log.pass_time(0.001)) == ([None] if method == "spin" else [])
+    assert results(client.log.pass_time(0.01)) == ([None] if method == "spin" else [])
 
 
 def test_a_read_cannot_wait(client: Client, gate: int) -> None:
@@ -273,6 +273,6 @@ def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: 
     assert client.log.applied.timer_errors == 0
     assert client.log.machines[0].objects[gate].instance.notes == ["came a"]
     on_both(lambda calls: thaw(calls, gate))
-    client.log.pass_time(0.001)
+    client.log.pass_time(0.01)
     assert client.log.applied.timer_errors == 1
     assert client.call(gate, "state")[0] == ["came a", "cancelled a"]
