@@ -446,7 +446,7 @@ def _switches_large_objects() -> int:
 _TOLD = "WhatWasToldStaysTrue"
 
 
-@mutant(StateCopies, "_remove_dependent", Kind.STATE, f"{_TOLD} CheckpointsAgree ExactlyOnce", seeds=20, weekly=False)
+@mutant(StateCopies, "_remove_dependent", Kind.STATE, f"{_TOLD} CheckpointsAgree ExactlyOnce", seeds=150)
 def _logs_no_answers(*_: Any) -> Any:
     """The answers are neither held back nor part of the copy."""
     return []
@@ -475,7 +475,7 @@ def _keeps_own_results(*_: Any) -> None:
     """Each replica stores its own result for an idempotency key."""
 
 
-@mutant(state_copies, "_without_none", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20)
+@mutant(state_copies, "_without_none", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20, weekly=False)
 def _loses_timers(original: Any, references: Any) -> Any:
     """A copy lacks the timers and timeouts of its group."""
     references.alarms = []
