@@ -60,8 +60,8 @@ class Task(Future, Owned):
     _message: Any = None
     _n_cancels = 0
     _name: str | None = None
-    #: Whether the task's last step ended in ``sleep(0)``.
-    is_spinning = False
+    #: How many of the task's last steps have ended in ``sleep(0)``.
+    n_spins = 0
 
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
         super().__init__(loop=LOOP)
@@ -185,7 +185,7 @@ class Task(Future, Owned):
             asyncio.Future.set_result(self, result)
 
     def _wait_for(self, awaited: Any) -> None:
-        self.is_spinning = awaited is TURN
+        self.n_spins = self.n_spins + 1 if awaited is TURN else 0
         if awaited is TURN:
             LOOP.call_soon(self.step)
         elif awaited is self:

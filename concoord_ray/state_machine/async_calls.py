@@ -26,10 +26,12 @@ from concoord_ray.state_machine.tables.user_code import Code, Parts
 
 #: No new round begins after this many steps, which take some 15 ms.
 _STEPS_PER_TURN = 500
-#: A step that ends in ``sleep(0)`` counts as this many, since it is most likely part of a loop that polls.
-_STEPS_PER_SPIN = 20
-#: Several times as long as a turn of such a loop, so that other calls mostly find the executor idle.
-_PAUSE_NS = 5_000_000
+#: A task that has done ``sleep(0)`` this often in a row most likely polls. It then gets only a few steps in a turn, so
+#: that it costs other calls as little as a timer without a delay.
+_POLLING_SPINS = 25
+_STEPS_PER_POLL = _STEPS_PER_TURN // 3
+#: The pause after a turn, for each callback that has run in it. It is longer than they usually take.
+_PAUSE_NS = 100_000
 
 
 @stored("PostponedCallbacks")
@@ -65,7 +67,7 @@ def _take_ready(calls: Calls) -> list[coroutines.Callback]:
 
 def _take_turn(calls: Calls, callbacks: list[coroutines.Callback]) -> None:
     """Run one group's callbacks. Each group has its own budget, so that it does not depend on the others."""
-    steps = 0
+    steps = n_run = 0
     later: list[coroutines.Callback] = []
     while callbacks and steps < _STEPS_PER_TURN:
         for callback in callbacks:
@@ -73,8 +75,9 @@ def _take_turn(calls: Calls, callbacks: list[coroutines.Callback]) -> None:
                 later.append(callback)
             elif not callback.cancelled():
                 steps += _run(calls, callback)
+                n_run += 1
         callbacks = _take_ready(calls)
-    _put_off(calls, later + callbacks)
+    _put_off(calls, later + callbacks, _PAUSE_NS * min(max(1, n_run), _STEPS_PER_TURN))
 
 
 def _run(calls: Calls, callback: coroutines.Callback) -> int:
@@ -95,7 +98,7 @@ def _run(calls: Calls, callback: coroutines.Callback) -> int:
     calls.tick(object_id)
     if error is not None:
         calls.report_error(object_id, f"the {'callback' if task is None else 'task'} {name}", error)
-    return _STEPS_PER_SPIN if task is not None and task.is_spinning else 1
+    return _STEPS_PER_POLL if task is not None and task.n_spins > _POLLING_SPINS else 1
 
 
 def _call(function: Any, args: tuple[Any, ...]) -> None:
@@ -109,14 +112,14 @@ def _is_quarantined(calls: Calls, object_id: int) -> bool:
     return (group is not None and group.frozen is not None) or (record is not None and record.suspension is not None)
 
 
-def _put_off(calls: Calls, callbacks: list[coroutines.Callback]) -> None:
+def _put_off(calls: Calls, callbacks: list[coroutines.Callback], pause_ns: int) -> None:
     """Set an alarm for each object's callbacks. That of a quarantined object rings when the quarantine has ended."""
     state = calls.state
     by_object: dict[int, list[coroutines.Callback]] = {}
     for callback in callbacks:
         by_object.setdefault(callback.owner.object_id, []).append(callback)
     for object_id, own in by_object.items():
-        alarm = Alarm(_PostponedCallbacks(object_id, own), state.time_ns + _PAUSE_NS)
+        alarm = Alarm(_PostponedCallbacks(object_id, own), state.time_ns + pause_ns)
         group = state.objects.group(object_id)
         if group is not None and group.frozen is not None:
             group.frozen.alarms.append(alarm)
