@@ -121,6 +121,7 @@ def _unpicklable_part(value: Any) -> type | None:
     call = current()
     todo = [value]
     seen = set()
+    opaque = []
     for part in todo:  # The loop appends to it.
         kind = type(part)
         if kind in PLAIN_TYPES or identity(part) in seen or issubclass(kind, _TRUSTED):
@@ -131,9 +132,11 @@ def _unpicklable_part(value: Any) -> type | None:
         inner = _parts_of(part)
         if inner is not None:
             todo += islice(inner, _BUDGET - len(todo))
-        elif not call.effects.can_snapshot(part):
-            return kind
-    return None
+        else:
+            opaque.append(part)
+    if not opaque or call.effects.can_snapshot(opaque):  # One pickler for all: to make one takes a while.
+        return None
+    return next((type(part) for part in opaque if not call.effects.can_snapshot(part)), None)
 
 
 def _parts_of(value: Any) -> Any:

@@ -308,7 +308,7 @@ class _LimitedBytes(ChunkedBytes):
 
     @override
     def write(self, data: bytes | bytearray | memoryview) -> int:
-        if len(self) + len(data) > self._limit:
+        if len(self) + memoryview(data).nbytes > self._limit:  # A large array comes as a buffer without a length.
             raise _TooLarge
         return super().write(data)
 

@@ -8,12 +8,16 @@ import re
 import sqlite3
 from contextlib import closing
 from typing import Any
+from unittest import mock
 
+import numpy as np
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray.errors import NotDeterministic
+from concoord_ray.pickling.state import size_of
 from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.state_machine import calls
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, Log, calling, error, result
 
@@ -50,6 +54,11 @@ class Keeper:
         items: list[Any] = [*range(1000), (n for n in range(3))]
         await asyncio.sleep(1)
         return len(items)
+
+    async def keeps_arrays(self, size: int) -> int:
+        arrays = [np.ones(size) for _ in range(50)]
+        await asyncio.sleep(1)
+        return sum(map(len, arrays))
 
     async def loops(self, view: str) -> list[Any]:
         seen = []
@@ -101,6 +110,15 @@ def test_an_await_that_cannot_be_kept_raises_and_cleans_up(client: Client, metho
 def test_a_variable_that_is_left_over_does_no_harm(client: Client) -> None:
     client.park(client.create(Keeper), "leaves_match")
     assert result(client.log.pass_time(1)[0]) == "a"
+
+
+@pytest.mark.parametrize("size", [10, 10_000])
+def test_arrays_are_kept_and_one_pickler_tries_them(client: Client, size: int) -> None:
+    keeper = client.create(Keeper)
+    with mock.patch.object(calls, "size_of", wraps=size_of) as tried:
+        client.park(keeper, "keeps_arrays", size)
+    assert tried.call_count == len(client.log.machines)
+    assert result(client.log.pass_time(1)[0]) == 50 * size
 
 
 def test_a_variable_that_was_dropped_says_so_when_it_is_read(client: Client) -> None:
