@@ -138,6 +138,10 @@ class Task(Future, Owned):
             self._message = message
             LOOP.call_soon(self.step)
 
+    def report_failure_soon(self) -> None:
+        """Report in the next round. ``wait_for`` and ``as_completed`` take two rounds to retrieve an exception."""
+        LOOP.call_soon(self.report_failure)
+
     def report_failure(self) -> None:
         """Raise the task's exception unless somebody has retrieved it. From a callback, that is reported."""
         if asyncio_private.is_unretrieved(self):
@@ -219,6 +223,12 @@ class CallTask(Task):
         self.waiters: list[Waiter] = []
         #: The tasks that this call has started, and that have failed. It may yet await them.
         self.failed: list[Task] = []
+
+    def hold_failure(self, task: Task) -> None:
+        """Keep a failed task until the call ends. Forget those that it has awaited, since it may run for days."""
+        while self.failed and not asyncio_private.is_unretrieved(self.failed[-1]):
+            self.failed.pop()
+        self.failed.append(task)
 
     def take_key(self, key: CallKey) -> None:
         """Give the suspended call its idempotency key."""
@@ -326,9 +336,12 @@ class Tasks(Primitive):
             self._answer(task)
         if asyncio_private.is_unretrieved(task):
             starter = self.pending.get(task.starter)
-            (starter.failed if isinstance(starter, CallTask) else failed).append(task)
+            if isinstance(starter, CallTask):
+                starter.hold_failure(task)
+            else:
+                failed.append(task)
         for other in failed:  # The task's own callbacks come first, and may retrieve the exception.
-            LOOP.call_soon(other.report_failure)
+            LOOP.call_soon(other.report_failure_soon)
 
     def _answer(self, task: CallTask) -> None:
         effects = current().effects

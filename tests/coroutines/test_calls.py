@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from typing import Any
 
@@ -76,6 +77,14 @@ class Gate:
         except KeyError:
             return "caught"
         return "missed"
+
+    async def retry(self) -> None:
+        while True:
+            with contextlib.suppress(KeyError):
+                await asyncio.wait_for(asyncio.create_task(self.fail()), 5)
+            for attempt in asyncio.as_completed([self.fail(), self.fail()]):
+                with contextlib.suppress(KeyError):
+                    await attempt
 
     def start(self, method: str, other: Any = None) -> None:
         asyncio.create_task(self._run(getattr(other or self, method)))  # noqa: RUF006
@@ -237,6 +246,21 @@ def test_a_tasks_exception_is_reported_with_its_lines_unless_it_is_awaited(clien
     assert log.applied.timer_errors == 0
     assert results(log.pass_time(1)) == ["caught"]
     assert log.applied.timer_errors == 0
+
+
+def test_an_exception_that_a_background_task_catches_is_not_reported(client: Client, gate: int) -> None:
+    client.call(gate, "start", "retry")
+    for _ in range(3):
+        client.log.pass_time(1)
+        assert client.log.applied.timer_errors == 0
+
+
+def test_a_long_call_forgets_the_failed_tasks_that_it_has_awaited(client: Client, gate: int) -> None:
+    client.park(gate, "retry")
+    for _ in range(8):
+        client.log.pass_time(1)
+    tasks: Any = client.log.machines[0].objects[gate].tasks
+    assert len(tasks.pending[1].failed) == 2  # Those of the last ``as_completed``.
 
 
 @pytest.mark.parametrize("method", ["spin", "ping_pong"])
