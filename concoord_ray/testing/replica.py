@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import secrets
 import threading
 import time
@@ -19,6 +20,8 @@ from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.state_machine.state_machine import StateMachine
+
+logger = logging.getLogger(__name__)
 
 #: The replica, as its client knows it.
 LEADER = Member(Role.REPLICA, 0, 1)
@@ -115,6 +118,9 @@ class InProcessReplica:
             self._crowded = applied.crowded
             self.timer_errors += applied.timer_errors
             self.last_traceback = "".join(text for _, text in applied.tracebacks) or self.last_traceback
+            if entries:  # The clock reports what fails while it moves.
+                for name, text in applied.tracebacks:
+                    logger.error("%s has raised:\n%s", name, text)
             self.send(*applied.replies)
         return applied.replies
 

@@ -131,6 +131,27 @@ def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble) -> None:
     assert ray.get(got) == 1
 
 
+@concoord.replicated
+class Inverter:
+    def __init__(self) -> None:
+        self.numbers: asyncio.Queue[int] = asyncio.Queue()
+        self.task = asyncio.create_task(self._invert())
+
+    async def _invert(self) -> float:
+        return 1 / await self.numbers.get()
+
+    def put(self, number: int) -> None:
+        self.numbers.put_nowait(number)
+
+
+def test_a_task_that_fails_when_a_call_wakes_it_is_logged(
+    ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture
+) -> None:
+    Inverter.remote().put(0)  # type: ignore[attr-defined]
+    assert "the task _invert of Inverter" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
+
+
 MODULE = """
 import asyncio
 import concoord_ray as concoord
