@@ -143,7 +143,8 @@ def test_a_deadline_that_is_renewed_during_a_wait_is_not_cut_short(concoord_loca
 def test_a_timer_that_raises_during_a_wait_is_logged(
     concoord_local: LocalEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:
-    Alarms.remote().set_faulty(0.01)
+    alarms = Alarms.remote()  # The object would end with its last handle, and its timer too.
+    alarms.set_faulty(0.01)
     assert concoord.Event.remote().wait(0.02) is False
     concoord_local.advance(0)  # This waits for the clock's thread.
     assert "ZeroDivisionError" in caplog.text
