@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from concoord_ray.runtime.limits import is_out_of_memory
@@ -13,6 +13,11 @@ from concoord_ray.runtime.limits import is_out_of_memory
 #: A number that no other live object has. Users' objects and classes are told apart by identity, because comparing or
 #: hashing them may run user code. The builtin ``id`` is several times as slow in an executor: it calls the audit hook.
 identity: Callable[[object], int] = object.__hash__
+
+
+def memo_keeping(values: Iterable[object]) -> dict[int, Any]:
+    """Return a memo with which ``copy.deepcopy`` leaves these values uncopied. Its keys must be those of ``id``."""
+    return {id(value): value for value in values}
 
 
 def type_name(kind: type) -> str:

@@ -57,7 +57,7 @@ from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.runtime.limits import is_out_of_memory
-from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.safe_repr import memo_keeping
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised, Shared
 from concoord_ray.state_machine.digests import may_differ, note_run, own_digests
@@ -871,7 +871,7 @@ class Calls(TableEffects):
     def copy(self, object_id: int, value: Any) -> Any:
         group = self.state.objects.group(object_id) or Group()
         kept = [each.instance for each in group.objects.values()] + [each.instance() for each in group.deleted.values()]
-        return copy.deepcopy(value, {identity(each): each for each in kept})
+        return copy.deepcopy(value, memo_keeping(kept))
 
     @override
     def is_object(self, object_id: int, instance: Any) -> bool:

@@ -15,7 +15,7 @@ import msgspec
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.safe_repr import identity, read_signature
+from concoord_ray.runtime.safe_repr import memo_keeping, read_signature
 
 #: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
 _IMMUTABLE = PLAIN_TYPES | {object}
@@ -90,7 +90,7 @@ class Blueprint:
         args, kwargs = self._args, self._kwargs
         if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
             kept = (*self.shared, *(each for each in (*args, *kwargs.values()) if type(each) is object))
-            args, kwargs = copy.deepcopy((args, kwargs), {identity(each): each for each in kept})
+            args, kwargs = copy.deepcopy((args, kwargs), memo_keeping(kept))
         return cls(*args, **kwargs)
 
 
