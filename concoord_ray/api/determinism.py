@@ -45,10 +45,6 @@ _MOST_FUNCTIONS = 300
 #: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that
 #: are loaded already, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures")
-#: After one of these names, the name of a class does not mean that an instance is created.
-_TYPE_TESTS = frozenset({"isinstance", "issubclass", "cast", "type"})
-#: The prefixes of the instructions that end a statement or a condition.
-_ENDS = ("POP", "STORE", "RETURN")
 _LOAD_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD")
 
 
@@ -259,7 +255,7 @@ class _ClassScan:
 
 
 class _Self(NamedTuple):
-    """Stands for ``self`` or ``super()``. Their attributes are looked up in the classes of ``mro``."""
+    """Stands for ``self``, ``super()`` or a new ``Path``. Their attributes are looked up in the classes of ``mro``."""
 
     cls: type
     mro: tuple[type, ...]
@@ -271,6 +267,7 @@ class _Instruction(NamedTuple):
     op: str
     argument: Any
     line: int
+    offset: int
 
 
 def _steps(code: CodeType) -> Iterator[_Instruction]:
@@ -282,18 +279,47 @@ def _steps(code: CodeType) -> Iterator[_Instruction]:
         op = instruction.opname.replace("_BORROW", "")
         if "FAST" in op and isinstance(instruction.argval, tuple):  # Two in one, such as STORE_FAST_LOAD_FAST.
             for half, name in zip(op.split("FAST")[:2], instruction.argval, strict=True):
-                yield _Instruction(f"{half.lstrip('_')}FAST", name, line)
+                yield _Instruction(f"{half.lstrip('_')}FAST", name, line, instruction.offset)
         elif op == "LOAD_ATTR" and "NULL|self" in instruction.argrepr:
-            yield _Instruction("LOAD_METHOD", instruction.argval, line)
+            yield _Instruction("LOAD_METHOD", instruction.argval, line, instruction.offset)
         elif op not in ("EXTENDED_ARG", "PRECALL", "PUSH_NULL"):
-            yield _Instruction(op, instruction.argval, line)
+            yield _Instruction(op, instruction.argval, line, instruction.offset)
+
+
+def _call_of(instructions: list[dis.Instruction], loaded_at: int) -> int | None:
+    """Return the offset of the instruction that calls what was loaded at an offset; None if that is only named.
+
+    This counts the values that lie above it on the stack, until an instruction takes it.
+    """
+    above = 0
+    next_offset = loaded_at + 1
+    for instruction in instructions:
+        op = instruction.opname
+        if instruction.offset < next_offset or op == "PRECALL":
+            continue
+        # Every jump is taken, so that only one branch of a conditional expression counts.
+        is_jump = instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs
+        if is_jump:
+            next_offset = instruction.argval
+        if op == "CALL":  # Python 3.11 reports a part of this effect for PRECALL.
+            above -= instruction.argval + 1
+        else:
+            above += dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump)
+        if op.startswith("CALL") and "INTRINSIC" not in op and above <= 0:
+            # A call also takes a place for ``self``, except that of a function in Python 3.10.
+            has_self = sys.version_info >= (3, 11) or op == "CALL_METHOD"
+            return instruction.offset if above >= (-1 if has_self else 0) else None
+        if above < 0:
+            break
+    return None
 
 
 class _FunctionScan:
     """Checks the names in one function, such as ``helper``, ``os.path.exists`` and ``self._save``.
 
     A name is one instruction that loads a variable, and one more for each attribute. Its **value** is the object that
-    it stands for now, or None if that is unknown. To name a function counts as calling it.
+    it stands for now, or None if that is unknown. A function of the user's is read wherever it is named, as in
+    ``key=rank``. A class and a banned function count only where they are called.
     """
 
     def __init__(self, scan: _ClassScan, code: CodeType, namespace: Mapping[str, Any], known: dict[str, Any]) -> None:
@@ -306,16 +332,14 @@ class _FunctionScan:
         self._imported: ModuleType | None = None
         #: The values of the instructions so far. The two at the beginning stand for none.
         self._values: list[Any] = [None, None]
-        self._is_testing_type = False
+        self._instructions = list(dis.get_instructions(code))
+        #: The offsets of the calls of ``Path``.
+        self._new_paths: set[int] = set()
 
     def read(self) -> None:
         """Check the function, and then the functions nested in it."""
         steps = list(_steps(self._code))
         for step, following in zip(steps, [*steps[1:], steps[-1]], strict=True):
-            if step.op == "LOAD_GLOBAL" and step.argument in _TYPE_TESTS:
-                self._is_testing_type = True
-            elif step.op.startswith(_ENDS):
-                self._is_testing_type = False
             value = self._value_of(step)
             if step.op.startswith("LOAD"):
                 self._check_value(value, step, following)
@@ -338,6 +362,8 @@ class _FunctionScan:
             return self._attribute(self._super(), name)
         if step.op.startswith("CALL") and self._values[-1] is super:  # Before Python 3.12.
             return self._super()
+        if step.offset in self._new_paths:  # As in ``Path(name).read_text()``.
+            return _Self(Path, Path.__mro__)
         if step.op == "IMPORT_NAME":
             self._imported = sys.modules.get(name)
             return sys.modules.get(name.partition(".")[0])
@@ -351,8 +377,7 @@ class _FunctionScan:
         if isinstance(owner, ModuleType):
             return getattr(owner, name, None) if owner.__name__ in _LAZY else vars(owner).get(name)
         if owner is None:
-            may_be_path = any(value is Path for value in self._values)  # As in ``Path(name).read_text()``.
-            return static(Path.__mro__, name)[1] if may_be_path else None
+            return None
         if type(owner) is _Self:
             cls, mro = owner
         else:
@@ -372,20 +397,28 @@ class _FunctionScan:
 
     def _check_value(self, value: Any, step: _Instruction, following: _Instruction) -> None:
         """Report a value that is banned, and read the code of one that is the user's."""
+        if callable(value) and not isinstance(value, type):
+            self._scan.read(value, None)
+        call = self._call_of(step, following) if callable(value) or isinstance(value, classmethod) else None
+        if call is None and value is not os.environ:
+            return
+        if call is not None and value is Path:
+            self._new_paths.add(call)
         if isinstance(value, type):
-            is_only_named = following.op in (*_LOAD_ATTRIBUTE, "STORE_ATTR") or step.argument == "__class__"
-            if is_only_named or self._is_testing_type:
-                return
             for name in ("__new__", "__init__"):
                 self._scan.read(static(value.__mro__, name)[1], value)
-        elif callable(value):
-            self._scan.read(value, None)
         ban = self._scan.bans.get(id(value))
         # A seed in any other function than a constructor is meant for that call, where it works.
         if ban and ban.rule and (ban.rule is not _SEEDS or self._code.co_name == "__init__"):
             self._note(step, ban.what, ban.rule)
         elif step.argument == "datetime64" and following.op == "LOAD_CONST" and following.argument in ("now", "today"):
             self._note(step, f"numpy.datetime64({following.argument!r})", _NUMPYS_CLOCK)
+
+    def _call_of(self, step: _Instruction, following: _Instruction) -> int | None:
+        # Python joins two loads into one instruction only if the first value is not called.
+        if following.op in _LOAD_ATTRIBUTE or following.offset == step.offset:
+            return None
+        return _call_of(self._instructions, step.offset)
 
     def _check_instruction(self, step: _Instruction, following: _Instruction) -> None:
         """Report an instruction that breaks a rule whatever function it calls."""

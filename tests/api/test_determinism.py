@@ -188,6 +188,12 @@ CERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self, at=None: at if at is not None else time.process_time(), "time.process_time()"),
     (lambda self, x: x.append(1, time.process_time() if x else 0), "time.process_time()"),
     (lambda self, x: x.append(x or 1, *x, at=time.process_time(), **x), "time.process_time()"),
+    # With arguments of every form.
+    (lambda self, x: time.sleep(x.a(1) if x else len(x) or 2), "time.sleep()"),
+    (lambda self, x: subprocess.run([str(y) for y in x if y], check=0 < x < 2), "subprocess.run()"),
+    (lambda self, x: open(f"{x!r:>{x}}", *x), "open()"),  # noqa: PTH123, SIM115
+    (lambda self, x: socket.socket(*x, **x), "socket.socket()"),
+    (lambda self, x: os.getenv(x[1:], default=lambda: x), "os.getenv()"),
 ]
 
 
@@ -271,7 +277,22 @@ def two_kinds_of_clock(self: Any, x: Any) -> Any:
     return x.time()
 
 
+def only_names(self: Any, x: Any) -> Any:
+    match x:
+        case subprocess.CompletedProcess(returncode=0) | Helper():
+            return 1
+    self.sleep = x or time.sleep
+    return len(x)
+
+
 FINE: list[Callable[..., Any]] = [
+    # To name something is not to call it.
+    only_names,
+    lambda self: (Helper, {"threads": concurrent.futures.ThreadPoolExecutor}, len(self)),
+    lambda self, x: x is open or x in (input, print) or x.kind is Helper,
+    lambda self, x: (x(time.sleep), x.add(time.sleep), x(time.sleep, x()), x(at=os.getpid), os.getpid.__name__.upper()),
+    lambda self, x: isinstance(x, (dict if x else list, socket.socket)),
+    lambda self, job: (pathlib.Path(job.script).name, job.cwd, job.user.home, job.is_dir()),
     shadowed,
     own_names,
     catches,
