@@ -57,6 +57,10 @@ class SetRecorder:
     def dump_layouts(self, pickler: Any) -> None:
         """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""
         sets = _sets_among(self._met) if _can_read_tables() else []
+        if any(map(_pickles_itself, sets)):
+            # It may leave members out, perhaps because they cannot be pickled. Its layout would have them.
+            pickled = set(map(id, self._met))
+            sets = [a_set for a_set in sets if not _pickles_itself(a_set) or pickled.issuperset(_ids_in(a_set))]
         pickler.dump([(a_set, _layout_of(a_set)) for a_set in sets if _needs_layout(a_set)])
 
     def clear(self) -> None:
@@ -104,6 +108,15 @@ def _sets_among(objects: list[Any]) -> list[Any]:
 def _base_of(a_set: Any) -> Any:
     """Return the builtin class whose methods to call, so that those of a subclass do not run."""
     return set if issubclass(type(a_set), set) else frozenset
+
+
+def _pickles_itself(a_set: Any) -> bool:
+    kind: Any = type(a_set)
+    return kind.__reduce__ is not _base_of(a_set).__reduce__ or kind.__reduce_ex__ is not object.__reduce_ex__
+
+
+def _ids_in(a_set: Any) -> Iterator[int]:
+    return map(id, _base_of(a_set).__iter__(a_set))
 
 
 # Layouts.

@@ -32,7 +32,8 @@ from concoord_ray.roles.process_priority import make_expendable
 #: The executor's program. Python starts without ``site``, because ``hash_of_none`` must run before all other modules.
 #: The program then takes over the replica's ``sys.path``, to find this package and the users' libraries.
 _PROGRAM = (
-    "import os, sys; os.setpgid(0, 0); "
+    "import sys; sys.path[:] = filter(None, sys.path); "  # A types.py in the working directory would hide Python's.
+    "import os; os.setpgid(0, 0); "
     "sys.path.append(sys.argv[3]); import hash_of_none; hash_of_none.make_constant(); sys.path.pop(); "
     "import site; site.main(); sys.path[:] = sys.argv[4:]; "
     "from concoord_ray.executor.process import main; main(int(sys.argv[1]), int(sys.argv[2]))"

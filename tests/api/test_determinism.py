@@ -191,7 +191,7 @@ CERTAIN: list[tuple[Callable[..., Any], str]] = [
     # With arguments of every form.
     (lambda self, x: time.sleep(x.a(1) if x else len(x) or 2), "time.sleep()"),
     (lambda self, x: subprocess.run([str(y) for y in x if y], check=0 < x < 2), "subprocess.run()"),
-    (lambda self, x: open(f"{x!r:>{x}}", *x), "open()"),  # noqa: PTH123, SIM115
+    (lambda self, x: open(f"{x!r:>{x}}", *x), "open()"),  # noqa: SIM115
     (lambda self, x: socket.socket(*x, **x), "socket.socket()"),
     (lambda self, x: os.getenv(x[1:], default=lambda: x), "os.getenv()"),
 ]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,3 +31,13 @@ def test_the_seed_is_random_and_stays_with_the_state(monkeypatch: pytest.MonkeyP
             assert call(recovered, hashes, "tell") == told
         first.restart(Role.REPLICA)
         assert call(first, hashes, "tell") == told
+
+
+def test_modules_in_the_working_directory_do_not_hide_those_of_python(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (tmp_path / "struct.py").write_text("raise SystemExit")
+    monkeypatch.setattr(sys, "path", [str(Path(folder).resolve()) for folder in sys.path])
+    monkeypatch.chdir(tmp_path)
+    with members() as started:
+        assert call(started, started.create(Hashes).object_id, "tell")[2] == 0xFCA86420

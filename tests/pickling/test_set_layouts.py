@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from types import CodeType
+from types import CodeType, GeneratorType
 from typing import Any
 
 import pytest
@@ -35,6 +35,13 @@ class Host:
 class Tags(set[Any]):
     def __iter__(self) -> Any:
         return iter(sorted(set.__iter__(self), key=repr))
+
+
+class Reduced(set[Any]):
+    """Pickles only its members that are not generators."""
+
+    def __reduce__(self) -> Any:
+        return Reduced, ([member for member in self if not isinstance(member, GeneratorType)],)
 
 
 class Named:
@@ -133,6 +140,11 @@ def test_frozensets_keep_their_order_also_as_keys() -> None:
     restored = loads(dumps(originals))
     assert list(map(list, restored)) == list(map(list, originals))
     assert restored == originals
+
+
+def test_a_subclass_that_pickles_itself_may_leave_members_out() -> None:
+    assert loads(dumps(Reduced([1, (number for number in range(3))]))) == {1}
+    assert all(goes_on_alike(Reduced, MEMBERS["ints"], seed, lambda it: loads(dumps(it))) for seed in range(10))
 
 
 def test_a_layout_changes_no_reference_count() -> None:
