@@ -63,7 +63,8 @@ def is_random(node: ast.AST) -> bool:
 
 def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> None:
     users = {where.partition(":")[0] for where, node in nodes if is_random(node) and where.split("/")[1] in CORE}
-    assert users == {"concoord_ray/pickling/set_layouts.py"}  # It fills the hash tables of sets.
+    # One fills the hash tables of sets, and the other the memo of ``copy.deepcopy``.
+    assert users == {"concoord_ray/pickling/set_layouts.py", "concoord_ray/runtime/safe_repr.py"}
     for breach in ("random.random()", "Random()", "hash(x)", "id(x)"):
         assert any(map(is_random, ast.walk(ast.parse(breach))))
 
