@@ -51,7 +51,8 @@ from concoord_ray.cluster.actors import alive_nodes, can_hold_members
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import EnsembleMetadata, Votes, read_votes
+from concoord_ray.disk.acceptor_state import EnsembleMetadata, Stored
+from concoord_ray.disk.acceptor_storage import Votes, read_votes
 from concoord_ray.disk.files import (
     HAS_BEGUN,
     OtherFormat,
@@ -70,7 +71,7 @@ from concoord_ray.disk.log_files import read_saved
 from concoord_ray.disk.temp_storage import temp_dir_of
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, View, is_stop_sign, ordinal_of
+from concoord_ray.paxos.messages import Accepted, Joined, Member, Role, View, is_stop_sign, ordinal_of
 from concoord_ray.protocol.older_logs import needs_older_log, too_old
 from concoord_ray.protocol.releases import LAST_RELEASE, RELEASE, UNNAMED
 from concoord_ray.protocol.saved_state import SavedState
@@ -599,7 +600,7 @@ def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
     return msgspec.structs.replace(saved, values=saved.values + values, config=plan.config)
 
 
-def decided(journals: Iterable[set[Record]], slot: int) -> tuple[bytes, ...]:
+def decided(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, ...]:
     """Return the values that a majority has accepted in one ballot, from ``slot`` up to the first gap."""
     counts = Counter(record for journal in journals for record in journal)
     views = {each.view.epoch: each.view for each in counts if type(each) is Joined}
@@ -802,7 +803,7 @@ def _snapshot_at(root: Path, slot: int) -> tuple[Path, bytes]:
     raise StorageCorrupt(f"no replica has a sound snapshot of slot {slot}")
 
 
-def _in_temp_dirs(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Record]]]:
+def _in_temp_dirs(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Stored]]]:
     """Return the replicas' snapshots on this node that are later than ``slot``, and the acceptors' records."""
     run = boot.data_directory(str(temp_dir_of(session, node))).parent
     return [read_saved(path) for reach, path in _reaches(run) if reach > slot], read_all_votes(run)

@@ -1,12 +1,12 @@
 """Data on disk: the records of acceptors, the snapshots of replicas, and how a restart finds them.
 
 A member that Ray restarts on the same node goes on as itself, even if all were killed at once. The protocol is the same
-with and without ``storage=``:
+with and without ``storage=``, and so is the ``vote_log`` in which an acceptor keeps its records:
 
 - By default the data are in the node's temporary directory, in Ray's session. They are not synced, and are trusted
-  only while that node lives. An acceptor has a ``journal``, and a replica the snapshots of ``temp_storage``.
-- With ``storage=`` they are in the user's directory, are synced, and are always trusted. An acceptor has
-  ``acceptor_storage`` on a ``sqlite_table``, and a replica the snapshots of ``files``.
+  only while that node lives. An acceptor writes through a ``journal``, and a replica has ``temp_storage``.
+- With ``storage=`` they are in the user's directory, are synced, and are always trusted. An acceptor writes through
+  ``acceptor_storage``, and a replica has the snapshots of ``files``.
 
 Ray's disk may be full or stalled, so no event loop touches it. An acceptor writes to a ring in shared memory, which a
 thread copies to the journal's file. A replica whose snapshot fails keeps the log for a while. Even the output of

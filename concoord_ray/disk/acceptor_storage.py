@@ -1,20 +1,12 @@
-"""An acceptor's durable storage, from which it restarts with its votes and in the same incarnation.
+"""An acceptor's data directory with ``storage=``: a synced ``vote_log``, and a watermark that says where it ends.
 
 Invariants:
 
 - records are on disk when ``append`` returns, and either come back from ``load`` or are reported as lost;
 - the records of one ``append`` are stored all or none;
-- **damaged data are never used**: they raise ``StorageCorrupt``. A row's checksum detects a changed row. The ``Totals``
-  that every commit writes detect a lost or outdated row. The ``Watermark`` file detects lost recent commits, and a
-  database of another incarnation;
-- after the first error nothing is written any more (Rule P2).
-
-Instead of a log of records there is one row per slot and epoch, so that the newest acceptance replaces the one before,
-and truncation deletes rows. An acceptance with a ballot above the promised one also writes a ``Promised`` row, because
-the acceptance's own row may be truncated while the promise still holds.
-
-Once a ``Truncated`` record is committed, the rows that it covers are ignored. They are deleted gradually, so that no
-commit waits for a large deletion: each commit deletes a little more than twice as much as it adds.
+- **damaged data are never used**: they raise ``StorageCorrupt``. The log detects a changed or missing part before its
+  end. The ``Watermark`` detects a lost end, and the log of another incarnation;
+- after the first error nothing is written any more, since a later sync may succeed without the data (Rule P2).
 """
 
 from __future__ import annotations
@@ -23,15 +15,15 @@ import os
 import re
 import shutil
 import struct
-from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple, Union
+from typing import NamedTuple
 
 import msgspec
 
+from concoord_ray.disk.acceptor_state import AcceptorState, DataIdentity, EnsembleMetadata, Stored
 from concoord_ray.disk.files import (
     FILE_FORMAT,
     MAGIC,
@@ -45,157 +37,83 @@ from concoord_ray.disk.files import (
     sync,
     sync_directory,
 )
-from concoord_ray.disk.sqlite_table import Database, Key, Kind, Row, corrupt, explained, log_of, remove, sound_rows
+from concoord_ray.disk.sqlite_votes import DATABASE_NAME, read_database
+from concoord_ray.disk.vote_log import LogContents, VoteLog, frame_of, read_log, segment_paths
 from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
-from concoord_ray.paxos.messages import (
-    BOTTOM,
-    Accepted,
-    Ballot,
-    Joined,
-    Promised,
-    Record,
-    Role,
-    Truncated,
-    View,
-    following_view,
-)
+from concoord_ray.paxos.messages import Ballot, Record, Role, Truncated, View, following_view
 from concoord_ray.protocol.older_logs import OlderLog
 
-_NEVER_TRUNCATED = Truncated(0, 0)
-_PURGED_ROWS = 256
-_PURGED_BYTES = 1 << 20
+#: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
+_GROWTH_BYTES = 1 << 20
 #: How many of the directories that ``set_aside`` has renamed are kept. Older ones are deleted.
 _KEPT_ASIDE = 8
 
 WATERMARK_FILE = "watermark"
-#: The beginning of a watermark: magic, the format of the whole directory, and the number of the last commit.
+#: The beginning of a watermark: magic, the format of the whole directory, and the position of the log's end.
 _MARK = struct.Struct(">8sHQ")
 _CHECKSUM_BYTES = 8
-_64_BITS = (1 << 64) - 1
-_EMPTY_HASH = blake2b(digest_size=_CHECKSUM_BYTES)
-_SIGNED = struct.Struct(">q")
-
-FILE_NAME = "acceptor.sqlite"
-
-
-@dataclass(slots=True)
-class _Account:
-    """A running summary of the database's rows, kept in memory so that they need not be read again."""
-
-    identity: DataIdentity | None = None
-    stored: Totals | None = None
-    commit: int = 0
-    metadata: EnsembleMetadata | None = None
-    #: The last epoch that the acceptor has joined, -1 if none.
-    epoch: int = -1
-    rows: int = 0
-    checksums: int = 0
-    highest_slot: int = -1
-    promised: dict[int, Ballot] = field(default_factory=dict)
-    truncated: Truncated = _NEVER_TRUNCATED
-
-    def see(self, content: Content) -> None:
-        """Update the summary with ``content``, the decoded record of a row. ``add`` counts the row itself."""
-        if isinstance(content, Accepted):
-            return
-        if isinstance(content, Promised):
-            self.promised[content.epoch] = content.ballot
-        elif isinstance(content, Truncated):
-            self.truncated = content
-        elif isinstance(content, Joined):
-            self.epoch = max(self.epoch, content.view.epoch)
-        elif isinstance(content, DataIdentity):
-            self.identity = content
-        elif isinstance(content, EnsembleMetadata):
-            self.metadata = content
-        elif isinstance(content, Totals):
-            self.stored, self.commit = content, content.commit
-
-    def add(self, row: Row) -> None:
-        """Add a row to the count of rows and to the sum of checksums."""
-        if row.kind == _ACCEPTED and row.slot > self.highest_slot:
-            self.highest_slot = row.slot
-        self.rows += 1
-        self.checksums = (self.checksums + row.checksum) & _64_BITS
-
-    def subtract(self, checksum: int) -> None:
-        """Remove a row from the count of rows and from the sum of checksums."""
-        self.rows -= 1
-        self.checksums = (self.checksums - checksum) & _64_BITS
-
-    def totals(self) -> Totals:
-        """Return the totals to write with the next commit."""
-        return Totals(self.commit, self.rows, self.checksums)
-
-    def is_dropped(self, kind: int, slot: int, epoch: int) -> bool:
-        """Return whether the row with this key is truncated."""
-        if kind == _ACCEPTED and slot < self.truncated.below:
-            return True
-        return epoch < self.truncated.first_epoch and kind in (Kind.JOINED, Kind.ACCEPTED, Kind.PROMISED)
 
 
 class DurableStorage:
     """One acceptor's records in one directory. One thread at a time may append.
 
-    The database stores the acceptor's ``incarnation``, so a restarted acceptor that opens it is the same member.
+    The directory stores the acceptor's ``incarnation``, so a restarted acceptor that opens it is the same member.
     """
 
     def __init__(self, directory: Path, *, ensemble: str, role: Role, index: int, incarnation: int) -> None:
-        """Open a member's database. If the directory has none, create it with the given new ``incarnation``.
+        """Open a member's data. If the directory has none, create them with the given new ``incarnation``.
 
         Raises ``StorageBusy`` if another process has locked the directory, ``StorageError`` if some of the data are
         another member's, and ``StorageFailed`` if the machine is at fault. Raises ``StorageCorrupt`` if the data are
         damaged or belong to two incarnations; the caller can then call ``set_aside`` and start without them.
         """
         asked = DataIdentity(ensemble, role, index, incarnation)
-        self._path = path = directory / FILE_NAME
+        self.directory = directory
+        self._failure: Exception | None = None
+        self._is_closed = False
         with machine_faults(directory), ExitStack() as opened:
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
-            mark = _served_mark(path) or _create(path, asked)
+            mark = _served_mark(directory) or _create(directory, asked)
             if mark.format != FILE_FORMAT:
                 raise OtherFormat(f"{directory} has the votes of an earlier release, which only that one may open.")
-            self._account = account = _verified(path)
-            _refuse_strangers(directory, asked, account.identity, mark.identity)
-            _check_mark(path, account.identity, account.commit, mark)
-            self._database = opened.enter_context(closing(Database(path)))
+            contents = _sound_log(directory)
+            _refuse_strangers(directory, asked, contents.state.identity, mark.identity)
+            _check_mark(directory, contents.state.identity, contents.end, mark)
+            self.incarnation = mark.identity.incarnation
+            self._identity = mark.identity
+            self._state = contents.state
+            self._end = contents.end
             self._watermark = opened.enter_context(closing(Watermark(directory, mark.identity)))
-            account.commit += 1
-            with explained(path):  # Find out now whether the data can be written.
-                self._database.write([to_row(account.totals())])
-            self._watermark.raise_to(account.commit)
-            self._watermark.sync()
+            self._log = opened.enter_context(closing(VoteLog(directory, is_synced=True)))
+            self._log.resume(contents)
+            sync_directory(directory)  # An earlier process may have died before the name of a segment was durable.
+            self._log.write_again(mark.position, contents.end)
+            #: Whether the watermark on the disk may not reveal the loss of the whole last segment.
+            self._is_segment_new = True
+            self._append([])  # Find out now whether the data can be written.
             self._opened = opened.pop_all()
-        self.incarnation = mark.identity.incarnation
-        self._identity = mark.identity
-        self._failure: Exception | None = None
-        self._is_closed = False
-        #: Whether a checkpoint has just run, so that the next commit begins a new write-ahead log.
-        self._is_log_new = False
-        #: Whether further commits would delete rows, or shrink the file. An earlier process may have left some.
-        self.is_purging = True
-
-    @property
-    def directory(self) -> Path:
-        """The directory of the data."""
-        return self._path.parent
 
     @property
     def reach(self) -> int:
         """The last epoch that the acceptor has joined, -1 if it never took part."""
-        return self._account.epoch
+        return self._state.epoch
 
     @property
     def metadata(self) -> EnsembleMetadata | None:
         """The record by which a restart from disk finds the ensemble; None until it is written."""
-        return self._account.metadata
+        return self._state.metadata
 
     @property
     def is_intact(self) -> bool:
-        """Whether all files are still at their paths. Writing to removed files succeeds, but saves nothing."""
-        paths = (self._path, log_of(self._path), self.directory / WATERMARK_FILE)
-        return self._is_closed or (self._lock.is_in_place() and all(map(os.path.exists, paths)))
+        """Whether all files are still at their paths. Writing to removed files succeeds, but saves nothing.
+
+        Any thread may ask. The answer may be wrong while another begins a segment.
+        """
+        if self._is_closed:
+            return True
+        return self._lock.is_in_place() and self._log.is_intact and os.path.exists(self.directory / WATERMARK_FILE)
 
     def write_copy(self) -> Path:
         """After files were removed, write all records into a new directory beside this one, and return its path.
@@ -203,16 +121,16 @@ class DurableStorage:
         Raises ``StorageError`` on failure, and this storage then works as before. It also raises if the directory was
         moved and not deleted: there would be two copies, and the older one would lack later promises (Rule P2).
         """
-        directory, metadata = self.directory, self._account.metadata
+        directory = self.directory
         if not self._lock.is_in_place() and (not self._lock.is_removed() or is_locked(directory)):
             raise StorageError(f"{directory} was moved, or other files have taken its place")
         copy = directory.with_name(f"{directory.name}.copy")
         shutil.rmtree(copy, ignore_errors=True)
-        with closing(type(self)(copy, **msgspec.structs.asdict(self._identity))) as storage:
-            # A restart takes the copy with the most commits for the newest. Counting from 0 again would let a stale
-            # copy of the directory win, and the acceptor would forget promises.
-            storage._account.commit = self._account.commit
-            storage.append([*([] if metadata is None else [metadata]), *self.load()])
+        with machine_faults(copy):
+            make_directory(copy)
+            # A restart takes the copy that reaches furthest for the newest. Beginning at 0 again would let a stale copy
+            # of the directory win, and the acceptor would forget promises.
+            _write_directory(copy, self._identity, self._state, self._end)
         return copy
 
     def replaced_by(self, copy: Path) -> DurableStorage:
@@ -230,11 +148,8 @@ class DurableStorage:
         return type(self)(self.directory, **msgspec.structs.asdict(self._identity))
 
     def load(self) -> list[Record]:
-        """Return the records, in an order in which an acceptor can replay them. Raises ``StorageCorrupt``."""
-        contents = (
-            _content(self._path, row) for row in self._database.rows() if not self._account.is_dropped(*row.key())
-        )
-        return [content for content in contents if not isinstance(content, (DataIdentity, EnsembleMetadata, Totals))]
+        """Return the records, in an order in which an acceptor can replay them."""
+        return self._state.records()
 
     def append(self, records: Sequence[Stored]) -> None:
         """Write ``records``, all or none. They are durable when this returns.
@@ -243,94 +158,40 @@ class DurableStorage:
         are there, so the acceptor must stop. What was appended before is safe.
         """
         if self._failure is not None:
-            raise StorageFailed(f"{self._path}: writing has failed before: {self._failure}. Restart the acceptor.")
+            raise StorageFailed(f"{self.directory}: writing has failed before: {self._failure}. Restart the acceptor.")
         try:
             if records:
                 self._append(records)
         except Exception as error:
             self._failure = error
-            code = getattr(error, "sqlite_errorname", None) or type(error).__name__
             raise StorageFailed(
-                f"{self._path}: commit {self._account.commit} failed: {error} ({code}). Nothing is written any more. "
-                f"Make room on the disk or fix it, then restart the acceptor: it has all that it ever acknowledged."
+                f"{self.directory}: a commit failed: {error}. Nothing is written any more. Make room on the disk or "
+                f"fix it, then restart the acceptor: it has all that it ever acknowledged."
             ) from error
 
     def _append(self, records: Sequence[Stored]) -> None:
-        account = self._account
-        account.commit += 1
-        staged: dict[tuple[int, ...], Row] = {}
-        for record in records:
-            self._stage(record, staged)
-        rows = list(staged.values())
-        if self.is_purging:
-            with self._database.transaction():
-                self._count(rows)
-                self._database.write(rows)
-                self._purge(_PURGED_ROWS + 2 * len(rows), _PURGED_BYTES + 2 * sum(len(row.content) for row in rows))
-                self._database.write([to_row(account.totals())])
-        else:
-            self._count(rows)
-            self._database.write([*rows, to_row(account.totals())])
-        self._watermark.raise_to(account.commit)
-        if self._is_log_new:  # From now on the database file is out of date without its write-ahead log.
+        header, content, end = frame_of(records, self._end)
+        self._log.append(self._end, (header, content))
+        self._end = end
+        self._watermark.raise_to(end)
+        if self._is_segment_new:
             self._watermark.sync()
-        self._is_log_new = self._database.checkpoint_if_due()
-
-    def _stage(self, record: Stored, staged: dict[tuple[int, ...], Row]) -> None:
-        """Convert a record to rows, and add them to ``staged``. A row replaces a staged row with the same key."""
-        account = self._account
-        if isinstance(record, Accepted) and record.pvalue.ballot > account.promised.get(record.epoch, BOTTOM):
-            self._stage(Promised(record.epoch, record.pvalue.ballot), staged)
-        elif type(record) is Truncated:
-            past = account.truncated
-            record = Truncated(max(record.below, past.below), max(record.first_epoch, past.first_epoch))
-            self.is_purging = True
-        row = to_row(record)
-        if not account.is_dropped(row.kind, row.slot, row.epoch):
-            staged[row.key()] = row
-            account.see(record)
-
-    def _count(self, rows: Sequence[Row]) -> None:
-        """Add rows that are about to be written to the totals, and subtract the rows that they replace."""
-        account = self._account
-        for row in rows:
-            if row.kind != _ACCEPTED or row.slot <= account.highest_slot:  # A higher slot has no old row.
-                replaced = self._database.checksum_of(row.key())
-                if replaced is not None:
-                    account.subtract(replaced)
-            account.add(row)
-
-    def _purge(self, rows_left: int, bytes_left: int) -> None:
-        """Delete some of the truncated rows, the oldest first.
-
-        Stops after ``rows_left`` rows or ``bytes_left`` bytes. An acceptance is deleted only once its slot is
-        truncated, even if its epoch was dropped earlier.
-        """
-        truncated = self._account.truncated
-        past_epochs = (0, truncated.first_epoch)
-        limits = {Kind.ACCEPTED: (truncated.below, 0), Kind.PROMISED: past_epochs, Kind.JOINED: past_epochs}
-        for kind, below in limits.items():
-            through, count = (0, 0), 0
-            for slot, epoch, checksum, size_bytes in self._database.oldest(kind, below, rows_left):
-                through = (slot, epoch)
-                count += 1
-                bytes_left -= size_bytes
-                self._account.subtract(checksum)
-                if bytes_left <= 0:
-                    break
-            if count:
-                self._database.delete(kind, through, count)
-                rows_left -= count
-            if rows_left <= 0 or bytes_left <= 0:
-                return
-        self.is_purging = self._database.give_back()
+            self._is_segment_new = False
+        for record in records:
+            self._state.add(record)
+        is_truncated = any(type(record) is Truncated for record in records)
+        # In a directory that was removed or replaced, a new file would fail or not be ours. ``write_copy`` repairs it.
+        if is_truncated and self._log.size_bytes > _GROWTH_BYTES and self.is_intact:
+            self._log.begin_segment(end, self._state.stored())
+            self._is_segment_new = True
 
     def close(self) -> None:
-        """Close the database, and unlock the directory. Appended records are durable even without this call."""
+        """Close the files, and unlock the directory. Appended records are durable even without this call."""
         if not self._is_closed:
             self._is_closed = True
-            with machine_faults(self._path), self._opened:
-                self._watermark.sync()
+            with machine_faults(self.directory), self._opened:
+                if self._failure is None:
+                    self._watermark.sync()
 
 
 class Proposal(NamedTuple):
@@ -344,7 +205,7 @@ class Votes(msgspec.Struct, frozen=True):
     """The summary of an acceptor's data from which a restart is planned."""
 
     incarnation: int
-    #: The number of commits. If there are two copies of the data, the one with fewer commits is out of date.
+    #: It grows with each commit. If there are two copies of the data, the one with the lower number is out of date.
     commit: int
     metadata: EnsembleMetadata | None
     #: The views that the acceptor has joined. Empty if no view ever included it.
@@ -366,44 +227,36 @@ class Votes(msgspec.Struct, frozen=True):
 
 
 def read_votes(directory: Path) -> Votes | None:
-    """Read a summary of the acceptor's database in a directory. Returns None if nothing was ever stored there.
+    """Read a summary of the acceptor's data in a directory. Returns None if nothing was ever stored there.
 
     Changes nothing and takes no lock. Damaged data raise the same errors as in ``DurableStorage``. These errors
     may also be raised if an acceptor is writing at the same time.
     """
-    path = directory / FILE_NAME
-    joined: list[View] = []
-    proposed: list[tuple[Accepted, View]] = []
+    with machine_faults(directory):
+        mark = _served_mark(directory)
+        if mark is None:
+            return None
+        if (directory / DATABASE_NAME).exists():
+            with _as_corruption(directory):
+                state, end = read_database(directory / DATABASE_NAME)
+        else:
+            _, state, end = _sound_log(directory)
+    _check_mark(directory, state.identity, end, mark)
+    pvalues = [vote.pvalue for vote in state.votes.values()]
+    proposed = [Proposal(pvalue.ballot, view) for pvalue in pvalues if (view := following_view(pvalue.value))]
     older_log = OlderLog()
-    with machine_faults(directory):
-        mark = _served_mark(path)
-    if mark is None:
-        return None
-    is_older = mark.format != FILE_FORMAT
-
-    def see(content: Content) -> None:
-        if isinstance(content, Joined):
-            joined.append(content.view)
-        elif isinstance(content, Accepted) and (view := following_view(content.pvalue.value)) is not None:
-            proposed.append((content, view))
-        elif isinstance(content, Accepted) and is_older:
-            older_log.add(content.pvalue.slot, content.pvalue.value)
-
-    with machine_faults(directory):
-        account = _verified(path, see)
-    _check_mark(path, account.identity, account.commit, mark)
+    if mark.format != FILE_FORMAT:
+        for pvalue in pvalues:
+            if following_view(pvalue.value) is None:
+                older_log.add(pvalue.slot, pvalue.value)
     return Votes(
         mark.identity.incarnation,
-        account.commit,
-        account.metadata,
-        tuple(view for view in joined if not account.is_dropped(Kind.JOINED, 0, view.epoch)),
-        tuple(
-            Proposal(record.pvalue.ballot, view)
-            for record, view in proposed
-            if not account.is_dropped(Kind.ACCEPTED, record.pvalue.slot, record.epoch)
-        ),
-        account.truncated.below,
-        max(account.highest_slot + 1, account.truncated.below),
+        end,
+        state.metadata,
+        joined=tuple(state.joined[epoch] for epoch in sorted(state.joined)),
+        proposed=tuple(proposed),
+        dropped_below=state.truncated.below,
+        next_slot=max((slot + 1 for slot, _ in state.votes), default=state.truncated.below),
         format=mark.format,
         needed_below=older_log.needed_below,
     )
@@ -448,73 +301,71 @@ def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
             shutil.rmtree(directory)
 
 
-def _served_mark(path: Path) -> WatermarkRecord | None:
-    """Return a database's watermark. Returns None if the database does not exist or has no completed commit."""
-    mark = read_watermark(path.parent)
-    if mark is None and (path.exists() or log_of(path).exists()):
-        raise corrupt(path, "its watermark, which is created first, is gone")
-    return mark if mark is not None and mark.commit > 0 else None
+def _served_mark(directory: Path) -> WatermarkRecord | None:
+    """Return a directory's watermark. Returns None if it has no data, or if their creation was never finished."""
+    mark = read_watermark(directory)
+    if mark is None and (segment_paths(directory) or (directory / DATABASE_NAME).exists()):
+        raise _corrupt(directory, "its watermark, which is created first, is gone")
+    return mark if mark is not None and mark.position > 0 else None
 
 
-def _create(path: Path, identity: DataIdentity) -> WatermarkRecord:
-    """Create a database and its watermark for ``identity``. First remove what a crashed earlier attempt has left."""
-    _refuse_other_data(path)
-    remove(path)
-    sync_directory(path.parent)  # Or a new watermark might be found beside old files.
-    Watermark.create(path.parent, identity)
-    row = to_row(identity)
-    account = _Account(commit=1)
-    account.add(row)
-    with closing(Database(path)) as database, explained(path):
-        database.write([row, to_row(account.totals())])
-    sync_directory(path.parent)
-    with closing(Watermark(path.parent, identity)) as mark:
-        mark.raise_to(account.commit)
+def _create(directory: Path, identity: DataIdentity) -> WatermarkRecord:
+    """Create a log and its watermark for ``identity``. First remove what a crashed earlier attempt has left."""
+    _refuse_other_data(directory)
+    for path in segment_paths(directory):
+        path.unlink()
+    sync_directory(directory)  # Or a new watermark might be found beside old files.
+    # The log begins at 1, because a watermark of 0 says that the creation was never finished.
+    _write_directory(directory, identity, AcceptorState([identity]), position=1)
+    return WatermarkRecord(1, identity, FILE_FORMAT)
+
+
+def _write_directory(directory: Path, identity: DataIdentity, state: AcceptorState, position: int) -> None:
+    """Write a log with this state and its watermark. They count only once the last step has raised the watermark."""
+    Watermark.create(directory, identity)
+    with closing(VoteLog(directory, is_synced=True)) as log:
+        log.rewrite(identity.incarnation, position, state.stored())
+    with closing(Watermark(directory, identity)) as mark:
+        mark.raise_to(position)
         mark.sync()
-    return WatermarkRecord(account.commit, identity, FILE_FORMAT)
 
 
-def _refuse_other_data(path: Path) -> None:
-    """Raise ``StorageCorrupt`` if ``path`` is an intact database that does not match the watermark beside it.
+def _refuse_other_data(directory: Path) -> None:
+    """Raise ``StorageCorrupt`` if the directory has an intact log that does not match the watermark beside it.
 
-    A crash during creation leaves either a matching database or a broken one, and both may be removed. Any other
-    database has data that some member may need.
+    A crash during creation leaves either a matching log or a broken one, and both may be removed. Any other log has
+    data that some member may need.
     """
-    mark = read_watermark(path.parent)
+    mark = read_watermark(directory)
     if mark is not None:
         try:
-            found = _verified(path)
+            found = _sound_log(directory)
         except StorageCorrupt:
             return
-        _check_mark(path, found.identity, found.commit, mark)
+        _check_mark(directory, found.state.identity, found.end, mark)
 
 
-def _verified(path: Path, found: Callable[[Content], None] = lambda _: None) -> _Account:
-    """Check that no row is damaged or missing, and return their summary. ``found`` is called with each row's record."""
-    account = _Account()
-    for row in sound_rows(path):
-        content = _content(path, row)
-        account.see(content)
-        found(content)
-        if row.key() != TOTALS:
-            account.add(row)
-    stored = account.stored
-    if stored is None:
-        raise corrupt(path, f"table records: row {TOTALS} is gone")
-    if stored != account.totals():
-        raise corrupt(
-            path,
-            f"table records: there are {account.rows} rows with checksums of sum {account.checksums:x}, but commit "
-            f"{stored.commit} left {stored.rows} of sum {stored.checksums:x}: rows are lost, or old ones came back",
-        )
-    return account
+def _sound_log(directory: Path) -> LogContents:
+    with _as_corruption(directory):
+        contents = read_log(directory)
+    if contents is None:
+        raise _corrupt(directory, "its log is gone, though commits were acknowledged")
+    return contents
 
 
-def _content(path: Path, row: Row) -> Content:
+@contextmanager
+def _as_corruption(directory: Path) -> Iterator[None]:
     try:
-        return from_row(row)
+        yield
     except ValueError as error:
-        raise corrupt(path, f"table records: row {Key(*row.key())}: {error}") from error
+        raise _corrupt(directory, str(error)) from error
+
+
+def _corrupt(directory: Path, reason: str) -> StorageCorrupt:
+    return StorageCorrupt(
+        f"{directory}: {reason}. Nothing of it is served. Set its directory aside and start the acceptor as a new one: "
+        "a view change lets it in, and the other acceptors have what was decided."
+    )
 
 
 def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity | None) -> None:
@@ -530,26 +381,24 @@ def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity
             )
 
 
-def _check_mark(path: Path, identity: DataIdentity | None, commit: int, mark: WatermarkRecord) -> None:
-    """Raise ``StorageCorrupt`` unless a database has the identity in its watermark ``mark``, and no fewer commits.
+def _check_mark(directory: Path, identity: DataIdentity | None, end: int, mark: WatermarkRecord) -> None:
+    """Raise ``StorageCorrupt`` unless a log has the identity in its watermark, and reaches at least as far.
 
-    ``identity`` and ``commit`` are read from the database. If the database and the watermark belong to different
-    incarnations of one member, some acknowledged data are lost.
+    ``identity`` and ``end`` are read from the log. If the log and the watermark belong to different incarnations of one
+    member, some acknowledged data are lost.
     """
     if identity is None:
-        raise corrupt(path, "table records: the row that identifies the member is missing")
+        raise _corrupt(directory, "the record that identifies the member is missing")
     if identity != mark.identity:
-        raise corrupt(
-            path,
-            f"it is of {_member_of(identity)} in incarnation {identity.incarnation:x}, and its watermark is of "
+        raise _corrupt(
+            directory,
+            f"its log is of {_member_of(identity)} in incarnation {identity.incarnation:x}, and its watermark is of "
             f"{_member_of(mark.identity)} in incarnation {mark.identity.incarnation:x}: one of the two is from "
             "elsewhere",
         )
-    if commit < mark.commit:
-        raise corrupt(
-            path,
-            f"table records: row {TOTALS} is of commit {commit}, but commit {mark.commit} was acknowledged: "
-            f"the end of {log_of(path).name} is lost",
+    if end < mark.position:
+        raise _corrupt(
+            directory, f"its log ends at {end}, but {mark.position} was acknowledged: the rest is damaged or lost"
         )
 
 
@@ -557,128 +406,18 @@ def _member_of(identity: DataIdentity) -> str:
     return f"{identity.role} {identity.index} of ensemble {identity.ensemble!r}"
 
 
-class DataIdentity(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=100):
-    """Identifies the member, and its incarnation, to which a database belongs."""
+def _hash(data: bytes) -> bytes:
+    return blake2b(data, digest_size=_CHECKSUM_BYTES).digest()
 
-    ensemble: str
-    role: Role
-    index: int
-    incarnation: int
-
-
-class EnsembleMetadata(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=102):
-    """Everything that is needed to restart the ensemble from disk, after Ray's records of it are gone.
-
-    An acceptor writes it before it answers anybody, so a majority of the acceptors has it if anything was acknowledged.
-    It writes it again if a restart has changed the settings.
-    """
-
-    name: str
-    ensemble: str
-    secret: bytes
-    #: The ``Config``, encoded separately, so that the row stays readable if a later version refuses a setting.
-    config: bytes
-    #: ``Plan.generation``. If several ensembles have one name, a restart uses the one with the highest.
-    generation: int
-    #: The view of epoch 0.
-    view: View
-    #: The ensembles that the recovery has replaced. A restart ignores their data, whether they are readable or not.
-    replaced: tuple[str, ...]
-    #: The minor version of the Python (11 of 3.11) whose compiled code is in the log.
-    python: int
-    #: ``Plan.is_first``. Such an ensemble replaces no other, whatever its generation. Earlier releases gave it 0.
-    is_first: bool = False
-
-    def __repr__(self) -> str:
-        return f"<metadata of {self.name!r} ({self.ensemble}), generation {self.generation}>"  # Without the secret.
-
-
-class Totals(msgspec.Struct, frozen=True, array_like=True, tag_field="type", tag=101):
-    """A row that summarizes the database. Every commit rewrites it.
-
-    It has the number of commits, the number of all other rows, and the sum of their checksums modulo 2**64.
-
-    These totals reveal a row that is lost, or that has reverted to an older version.
-    """
-
-    commit: int
-    rows: int
-    checksums: int
-
-
-#: The records that an acceptor gives to its storage.
-Stored = Union[Record, EnsembleMetadata]
-Content = Union[Stored, DataIdentity, Totals]
-
-
-#: The kinds of rows that every commit writes, as plain numbers, which are quicker to look up and to give to SQLite.
-_ACCEPTED = int(Kind.ACCEPTED)
-TOTALS = Key(int(Kind.TOTALS))
-_KEYS: dict[type[Content], Callable[[Any], tuple[int, int, int]]] = {
-    Accepted: lambda record: (_ACCEPTED, record.pvalue.slot, record.epoch),
-    Promised: lambda record: Key(Kind.PROMISED, 0, record.epoch),
-    Joined: lambda record: Key(Kind.JOINED, 0, record.view.epoch),
-    Truncated: lambda _: Key(Kind.TRUNCATED),
-    DataIdentity: lambda _: Key(Kind.IDENTITY),
-    EnsembleMetadata: lambda _: Key(Kind.METADATA),
-    Totals: lambda _: TOTALS,
-}
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Content).decode
-
-
-def to_row(content: Content) -> Row:
-    """Return the row of a record."""
-    data = _encode(content)
-    kind, slot, epoch = _key_of(content)
-    return Row(kind, slot, epoch, _checksum(data), data)
-
-
-def from_row(row: Row) -> Content:
-    """Return the record in a row. If the row is damaged, raise a ``ValueError`` that says what is wrong."""
-    try:
-        checksum = _checksum(row.content)
-    except TypeError as error:
-        raise ValueError("its content is not bytes") from error
-    if checksum != row.checksum:
-        raise ValueError("its checksum does not match its content")
-    try:
-        content: Content = _decode(row.content)
-    except msgspec.MsgspecError as error:
-        raise ValueError(f"its content is not a record of this version: {error}") from error
-    if _key_of(content) != row.key():
-        raise ValueError(f"it is where {Key(*_key_of(content))} was written")
-    return content
-
-
-def _key_of(content: Content) -> tuple[int, int, int]:
-    return _KEYS[type(content)](content)
-
-
-def _checksum(data: bytes) -> int:
-    checksum: int = _SIGNED.unpack(_hash(data))[0]
-    return checksum
-
-
-def _hash(data: bytes) -> bytes:
-    """Return 8 bytes of BLAKE2b, which take a microsecond for a small row.
-
-    It is not linear, unlike a CRC. So related errors in a row, its checksum and the sum of all checksums do not cancel
-    out.
-    """
-    state = _EMPTY_HASH.copy()
-    state.update(data)
-    return state.digest()
-
-
 _decode_identity = msgspec.msgpack.Decoder(DataIdentity).decode
 
 
 class WatermarkRecord(NamedTuple):
-    """The content of a ``Watermark`` file: the number of the database's last commit, and the member's identity."""
+    """The content of a ``Watermark`` file: the position of the log's end, and the member's identity."""
 
-    commit: int
+    position: int
     identity: DataIdentity
     format: int
 
@@ -692,29 +431,26 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
         return None
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if len(content) <= _MARK.size or _hash(content) != checksum:
-        raise StorageCorrupt(
-            f"{path}: its {len(data)} bytes are not a valid watermark (commit number, member, checksum)."
-        )
-    magic, version, commit = _MARK.unpack_from(content)
+        raise StorageCorrupt(f"{path}: its {len(data)} bytes are not a valid watermark (position, member, checksum).")
+    magic, version, position = _MARK.unpack_from(content)
     check_format(path, magic, version)
     try:
-        return WatermarkRecord(commit, _decode_identity(content[_MARK.size :]), version)
+        return WatermarkRecord(position, _decode_identity(content[_MARK.size :]), version)
     except msgspec.MsgspecError as error:
         raise StorageCorrupt(f"{path}: its member record cannot be decoded: {error}") from error
 
 
 class Watermark:
-    """A small file beside the database, with the number of the last commit and the member's identity.
+    """A small file beside the log, with the position of its end and the member's identity.
 
-    If SQLite's write-ahead log is lost or cut short, the database looks intact but is out of date. Only a separate file
-    can reveal that. The watermark is overwritten after each commit, so its number is never ahead of what is durable. It
-    is mostly written **without an fsync**, which would double the cost of a commit. So it is exact after the death of
-    the process, and some seconds old after a power failure. Even then the loss of a whole write-ahead log is detected,
-    because the first commit of each new log syncs the watermark. The number 0 means that nothing was acknowledged yet.
+    A log that is cut short looks intact but is out of date. Only a separate file can reveal that. The watermark is
+    overwritten after each commit, so it is never ahead of what is durable. It is mostly written **without an fsync**,
+    which would double the cost of a commit. So it is exact after the death of the process, and some seconds old after a
+    power failure. Even then the loss of a whole segment is detected, because the first commit in each syncs the
+    watermark. The position 0 means that nothing was acknowledged yet.
 
-    The number alone would not reveal an intact database of another member or incarnation, which may have more commits.
-    So the watermark also has its database's identity. The watermark is created before the database, so that the two
-    agree no matter when a process dies.
+    The position alone would not reveal an intact log of another member or incarnation, which may be longer. So the
+    watermark also has its log's identity. It is created before the log, so that the two agree whenever a process dies.
     """
 
     def __init__(self, directory: Path, identity: DataIdentity) -> None:
@@ -727,10 +463,10 @@ class Watermark:
         path = directory / WATERMARK_FILE
         replace_file(path, [_encode_watermark(0, _encode(identity))])
 
-    def raise_to(self, commit: int) -> None:
-        """Record ``commit`` as the last commit. The caller must have made that commit durable already."""
+    def raise_to(self, position: int) -> None:
+        """Record the end of the log. The caller must have made the log durable up to there."""
         # Always the same number of bytes, within one disk sector: it is never half written.
-        os.pwrite(self._descriptor, _encode_watermark(commit, self._identity), 0)
+        os.pwrite(self._descriptor, _encode_watermark(position, self._identity), 0)
 
     def sync(self) -> None:
         """Sync the watermark file to disk."""
@@ -741,6 +477,6 @@ class Watermark:
         os.close(self._descriptor)
 
 
-def _encode_watermark(commit: int, identity: bytes) -> bytes:
-    content = _MARK.pack(MAGIC, FILE_FORMAT, commit) + identity
+def _encode_watermark(position: int, identity: bytes) -> bytes:
+    content = _MARK.pack(MAGIC, FILE_FORMAT, position) + identity
     return content + _hash(content)

@@ -105,6 +105,14 @@ def sync(descriptor: int) -> None:
         os.fsync(descriptor)
 
 
+def sync_data(descriptor: int) -> None:
+    """Like ``sync``, but the time of the last change may stay behind. That saves a write unless the file has grown."""
+    if sys.platform == "darwin":
+        sync(descriptor)
+    else:
+        os.fdatasync(descriptor)
+
+
 def sync_directory(directory: Path) -> None:
     """Make the names in a directory durable."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)

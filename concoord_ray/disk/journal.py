@@ -1,10 +1,10 @@
-"""An acceptor's records without ``storage=``: the newest in shared memory, and the older ones in an unsynced file.
+"""An acceptor's records without ``storage=``: the newest in shared memory, and the older ones in an unsynced log.
 
 The event loop never touches the disk, which may stall. It copies each frame into the **tail**, a ring in shared memory
-that outlives the process, and a thread copies the frames to the file before the ring overwrites them::
+that outlives the process, and a thread copies the frames to the ``vote_log`` before the ring overwrites them::
 
     position   0                        written           end
-    file       [ state ][ frames .............][ reserved space ...... ]
+    file       [ head  ][ frames .............][ reserved space ...... ]
     tail                            [ frames ..............]
 
 **An acceptor never comes back as itself with fewer promises** (Rules P2 and P3). Before an answer leaves, the tail has
@@ -16,7 +16,7 @@ When the ring is full, the loop waits for the disk for about half a second. Then
 much larger ring if shared memory has room. The frames also stay in this process until the disk takes them, which closes
 any gap.
 
-A file with a gap is set aside, and never deleted to make room. If all members die during a fault, its votes may be all
+A log with a gap is set aside, and never deleted to make room. If all members die during a fault, its votes may be all
 that is left of the calls before the fault, and a recovery reads them (``read_all_votes``).
 """
 
@@ -28,52 +28,53 @@ import mmap
 import os
 import shutil
 import struct
-import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
 from pathlib import Path
 from typing import NamedTuple
-from zlib import crc32
 
-import msgspec
-
+from concoord_ray.disk.acceptor_state import AcceptorState, Stored
 from concoord_ray.disk.files import machine_faults
 from concoord_ray.disk.temp_storage import TempDirectory, tail_of
+from concoord_ray.disk.vote_log import (
+    SEGMENT_PREFIX,
+    LogContents,
+    VoteLog,
+    decode_records,
+    frame_of,
+    frames_in,
+    is_at,
+    length_of,
+    read_log,
+    read_segment,
+    replacing,
+    segment_paths,
+    size_of_votes,
+    write_at,
+)
 from concoord_ray.errors import StorageError
-from concoord_ray.paxos.messages import Accepted, Joined, Record, Truncated
+from concoord_ray.paxos.messages import Joined, Record, Truncated
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
-JOURNAL_NAME = "journal"
+#: It is followed by the next incarnation in the names of segments that are set aside.
+_ASIDE = ".before-"
 #: The longest wait for the disk, well below an election timeout; and the speed by which large values prolong it.
 _PATIENCE_S = 0.5
 _SLOW_BYTES_PER_S = 128 << 20
 #: The longest pause before a failed rewrite is repeated, and the longest wait for the files to be closed.
 _RETRY_S = 1.0
 _CLOSE_S = 5.0
-#: The header of a frame: the length of its content, the position of its end, and a CRC of the content. The position
-#: tells a frame from an older one at the same place in the ring.
-_FRAME = struct.Struct(">QQI")
-_HEADER_BYTES = _FRAME.size
 #: The header of a tail: the acceptor's incarnation, and the position of the end.
 _TAIL = struct.Struct("QQ")
-#: The number of records in one frame of the state.
-_RECORDS_AT_ONCE = 256
-#: An upper bound for the size of an acceptance without its value.
-_RECORD_BYTES = 64
-_BUFFER_BYTES = 1 << 20
-
-_encode = msgspec.msgpack.Encoder().encode
-_decode_records = msgspec.msgpack.Decoder(list[Record]).decode
-_decode_start = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
 
 class Limits(NamedTuple):
     """The sizes and intervals of a journal."""
 
-    #: Truncated records stay in the file until it has grown by this much more than the size of its state.
+    #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
     growth_bytes: int
     #: How often to check that the files are still there.
     check_interval_s: float
@@ -92,7 +93,7 @@ class _FileJob(NamedTuple):
     #: The frames that the job has taken from the backlog.
     pieces: list[bytes]
     end: int
-    is_rewrite: bool
+    begins_segment: bool
 
 
 class Journal:
@@ -115,8 +116,9 @@ class Journal:
         #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
         self._written = self._end = 0
         self._backlog: list[bytes] = []
-        #: A rewrite is needed if the backlog cannot continue the file, and wanted if it would make the file smaller.
-        self._needs_rewrite = self._wants_rewrite = False
+        #: Whether the backlog cannot continue the log, so that the whole state has to be written.
+        self._needs_rewrite = False
+        self._wants_segment = False
         self._compact_at = limits.growth_bytes
         self._check_at_s = self._rewrite_at_s = 0.0
         self._found: list[Record] = []
@@ -143,13 +145,11 @@ class Journal:
 
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
         """Write records, all or none. ``everything`` returns the acceptor's whole state, these records included."""
-        content = _encode(records)
-        length = len(content)
-        self._end = end = self._end + _HEADER_BYTES + length
-        header = _FRAME.pack(length, end, crc32(content))
+        header, content, end = frame_of(records, self._end)
+        self._end = end
         self._backlog += header, content
         if end > self._compact_at and any(type(record) is Truncated for record in records):
-            self._wants_rewrite = True
+            self._wants_segment = True
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
                 self._backlog, self._needs_rewrite = [], True
         if 4 * (end - self._written) > self._tail.size_bytes:
@@ -195,20 +195,23 @@ class Journal:
 
     def _resume(self) -> bool:
         """Go on from the files. Return False if there are none, or if they lack anything."""
-        path = self.directory / JOURNAL_NAME
-        with machine_faults(path):
+        with machine_faults(self.directory):
             try:
-                found = read_journal(path, self._tail.path)
+                found = read_journal(self.directory, self._tail.path)
             except ValueError as error:
-                logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", path, error)
-                path.rename(path.with_suffix(f".before-{self._tail.incarnation}"))
+                logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", self.directory, error)
+                for path in segment_paths(self.directory):
+                    path.rename(path.with_suffix(f"{_ASIDE}{self._tail.incarnation}"))
                 return False
             if found is None:
                 return False
-            self._file.open(found.offset - found.written)
-        self._tail, self._found, self._written = found.tail, found.records, found.written
-        self._backlog, self._end = [found.unwritten], found.written + len(found.unwritten)
-        self._compact_at += found.written - found.offset
+            self._file.log.resume(found.log)
+        self._tail = found.tail
+        self._found = found.records
+        self._written = found.log.end
+        self._backlog = [found.unwritten]
+        self._end = self._written + len(found.unwritten)
+        self._plan_segment()
         self._tail.move_to(self._end)  # Records that were never answered may be answered from now on.
         return True
 
@@ -246,13 +249,15 @@ class Journal:
         if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
             return
         pieces, self._backlog = self._backlog, []
-        if is_rewrite := self._needs_rewrite or self._wants_rewrite:
-            write = self._file.replace if self._needs_rewrite else self._file.compact
-            future = self._thread.submit(write, self._tail.incarnation, self._end, list(everything()))
-            self._needs_rewrite = self._wants_rewrite = False
+        if self._needs_rewrite:
+            future = self._thread.submit(self._file.replace, self._tail.incarnation, self._end, list(everything()))
+        elif self._wants_segment:
+            future = self._thread.submit(self._file.compact, self._written, pieces, self._end, list(everything()))
         else:
             future = self._thread.submit(self._file.append, self._written, pieces)
-        self._job = _FileJob(future, pieces, self._end, is_rewrite)
+        self._job = _FileJob(future, pieces, self._end, begins_segment=self._needs_rewrite or self._wants_segment)
+        self._needs_rewrite = False
+        self._wants_segment = False
         self._check_at_s = now_s + self._limits.check_interval_s
 
     def _collect(self, timeout_s: float) -> bool:
@@ -271,18 +276,22 @@ class Journal:
         if not isinstance(error, (OSError, StorageError)):
             raise error
         self._backlog = job.pieces + self._backlog
-        if self._file.is_open and job.is_rewrite:  # The old file goes on, and may have space reserved.
+        if self._file.log.is_open and job.begins_segment:  # The old file goes on, and may have space reserved.
             return True
         self._temp_dir.failed(error)
-        self._needs_rewrite |= not self._file.is_open
-        if job.is_rewrite:
+        self._needs_rewrite |= not self._file.log.is_open
+        if job.begins_segment:
             self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
-        return self._needs_rewrite and not job.is_rewrite
+        return self._needs_rewrite and not job.begins_segment
+
+    def _plan_segment(self) -> None:
+        """Note the position at which the log will be too large. Call it only while the thread has no job."""
+        self._compact_at = self._written + self._limits.growth_bytes - self._file.log.size_bytes
 
     def _succeeded(self, job: _FileJob) -> None:
         self._written = job.end
-        if job.is_rewrite:
-            self._compact_at = job.end + self._limits.growth_bytes + self._file.state_bytes
+        if job.begins_segment:
+            self._plan_segment()
         try:
             self._tail.keep()  # Only now: the job has shown that the directory is this process's.
             if self._tail.size_bytes > self._limits.ring_bytes >= 2 * (self._end - self._written):
@@ -295,83 +304,59 @@ class Journal:
 
 
 class _JournalFile:
-    """The journal's file. Only the journal's thread writes it. Its methods raise ``OSError`` or ``StorageError``.
+    """The journal's log, on a disk that may be full, stalled or wiped.
 
-    The file begins with the acceptor's state at some position: a frame with the incarnation and that position, frames
-    with records, and an empty frame. The journal's frames from that position on follow.
+    Only the journal's thread writes it. Its methods raise ``OSError`` or ``StorageError``.
     """
 
     def __init__(self, temp_dir: TempDirectory, reserved_bytes: int) -> None:
-        #: The size of the state in the last rewrite.
-        self.state_bytes = 0
+        self.log = VoteLog(temp_dir.path, is_synced=False)
         self._temp_dir = temp_dir
-        self._path = temp_dir.path / JOURNAL_NAME
         self._reserved_bytes = reserved_bytes
-        self._descriptor = -1
-        #: A frame's offset in the file, less its position.
-        self._shift = 0
-
-    @property
-    def is_open(self) -> bool:
-        """Whether there is a file that ``append`` can continue."""
-        return self._descriptor >= 0
-
-    def open(self, shift: int) -> None:
-        """Open the file for ``append``."""
-        self._descriptor, self._shift = os.open(self._path, os.O_WRONLY), shift
 
     def append(self, position: int, pieces: Sequence[bytes]) -> None:
-        """Write frames. If the file was removed, close it and raise; after other errors, a retry is safe."""
+        """Write frames. If a file was removed, close the log and raise; after other errors, a retry is safe."""
         with self._temp_dir.timed():
-            if not self._is_in_place():
-                self._let_go()
+            if not (self.log.is_intact and self._temp_dir.is_locked_here):
+                self.log.close()
                 raise FileNotFoundError("it was removed")
-            self._reserve(_write(self._descriptor, position + self._shift, pieces))
+            self.log.append(position, pieces)
+            self._reserve()
 
-    def compact(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
-        """Rewrite the file, unless the new one could not reserve its space. After an error the old one goes on."""
+    def compact(self, position: int, pieces: Sequence[bytes], end: int, state: Sequence[Record]) -> None:
+        """Write frames, and begin a segment unless it could not reserve its space. ``state`` is that at ``end``."""
+        self.append(position, pieces)
         with self._temp_dir.timed():
-            for aside in self._temp_dir.path.glob(f"{JOURNAL_NAME}.before-*"):  # The log has gone on without it.
+            for aside in self._temp_dir.path.glob(f"{SEGMENT_PREFIX}*{_ASIDE}*"):  # The ensemble has gone on without.
                 aside.unlink()
-            self._temp_dir.require_room(_size_of(state) + self._reserved_bytes)
-            self.rewrite(incarnation, position, state)
+            self._temp_dir.require_room(self._reserved_bytes)
+            self.log.begin_segment(end, state)
+            self._reserve()
 
     def replace(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
-        """Rewrite a file that cannot be continued."""
+        """Rewrite a log that cannot be continued."""
         with self._temp_dir.timed():
-            self._let_go()
+            self.log.close()
             self._temp_dir.lock()
-            self._temp_dir.require_room(_size_of(state))
+            self._temp_dir.require_room(size_of_votes(state))
             self.rewrite(incarnation, position, state)
 
     def rewrite(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
-        """Replace the file by one with the state at ``position``. The old one stays until the new one is complete."""
+        """Replace the log by one with the state at ``position``."""
         self._temp_dir.lock()
-        with _replacing(self._path) as descriptor:
-            self.state_bytes = _write(descriptor, 0, _state_pieces(incarnation, position, state))
-        self._let_go()
-        self.open(self.state_bytes - position)
-        self._reserve(self.state_bytes)
+        self.log.rewrite(incarnation, position, state)
+        self._reserve()
 
     def close(self) -> None:
-        """Close the file, and unlock the directory."""
-        self._let_go()
+        """Close the log, and unlock the directory."""
+        self.log.close()
         self._temp_dir.close()
 
-    def _let_go(self) -> None:
-        descriptor, self._descriptor = self._descriptor, -1
-        if descriptor >= 0:
-            os.close(descriptor)
-
-    def _is_in_place(self) -> bool:
-        return _is_at(os.fstat(self._descriptor), self._path) and self._temp_dir.is_locked_here
-
-    def _reserve(self, offset: int) -> None:
-        """Reserve space after ``offset``, but never the last of the disk. Without it, writes may still succeed."""
-        if sys.platform != "darwin":  # It has no such call.
-            with contextlib.suppress(OSError):
-                self._temp_dir.require_room(self._reserved_bytes)
-                os.posix_fallocate(self._descriptor, offset, self._reserved_bytes)
+    def _reserve(self) -> None:
+        """Reserve space after the end, but never the last of the disk. Without it, writes may still succeed."""
+        with contextlib.suppress(OSError):
+            self._temp_dir.require_room(self._reserved_bytes)
+            self.log.reserve(self._reserved_bytes)
 
 
 class _Tail:
@@ -430,7 +415,7 @@ class _Tail:
 
     def keep(self) -> None:
         """Write the tail to its path unless it is there, and show ``temp_storage.sweep`` that it is in use."""
-        if self._file is not None and _is_at(self._file, self.path):
+        if self._file is not None and is_at(self._file, self.path):
             os.utime(self.path)
         else:
             self._replace_by(self._memory)
@@ -443,8 +428,8 @@ class _Tail:
         self._replace_by(other._memory)
 
     def _replace_by(self, content: memoryview) -> None:
-        with _replacing(self.path) as descriptor:
-            _write(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
+        with replacing(self.path) as descriptor:
+            write_at(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
             memory, file = memoryview(mmap.mmap(descriptor, 0)), os.fstat(descriptor)
         self._numbers[0] = 0  # The old tail may only have been moved. No process must ever go on from it.
         self._use(memory, file)
@@ -454,116 +439,35 @@ class Found(NamedTuple):
     """A complete journal that an earlier process has left."""
 
     tail: _Tail
-    records: list[Record]
-    #: The position up to which the file has all frames, and the offset in the file at which they end.
-    written: int
-    offset: int
-    #: The later frames, which only the tail has.
+    log: LogContents
+    #: The frames after the end of the log, which only the tail has.
     unwritten: bytes
+    #: The records of both.
+    records: list[Record]
 
 
-def read_journal(path: Path, tail_path: Path) -> Found | None:
+def read_journal(directory: Path, tail_path: Path) -> Found | None:
     """Read a journal, and change nothing. Returns None if there is none. Raises ValueError if it lacks anything."""
-    data = memoryview(path.read_bytes() if path.exists() else b"")
-    if not data:
+    log = read_log(directory)
+    if log is None:
         return None
-    tail, (incarnation, records, written, offset) = _Tail.open(tail_path), _read_file(data)
-    if incarnation != tail.incarnation:
+    tail = _Tail.open(tail_path)
+    if log.incarnation != tail.incarnation:
         raise ValueError(f"{tail_path} belongs to another incarnation")
-    ring = tail.read_from(written)
-    in_ring = list(_frames(memoryview(ring), written))
-    unwritten = ring[: _length_of(in_ring)]
-    if (missing := tail.end - written - len(unwritten)) > 0:
+    ring = tail.read_from(log.end)
+    in_ring = list(frames_in(memoryview(ring), log.end))
+    unwritten = ring[: length_of(in_ring)]
+    if (missing := tail.end - log.end - len(unwritten)) > 0:
         raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
-    records += [record for frame in in_ring for record in _decode_records(frame)]
-    return Found(tail, records, written, offset, unwritten)
+    later = (record for frame in in_ring for record in decode_records(frame))
+    return Found(tail, log, unwritten, AcceptorState([*log.state.records(), *later]).records())
 
 
-def read_all_votes(run: Path) -> list[set[Record]]:
+def read_all_votes(run: Path) -> list[set[Stored]]:
     """Return the records that each acceptor of a run has in its files on this node, even if later ones are missing."""
-    found: dict[int, set[Record]] = {}
-    for path in run.glob(f"*/{JOURNAL_NAME}*"):
-        with machine_faults(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just replaced, or just begun.
-            incarnation, records, _, _ = _read_file(memoryview(path.read_bytes()))
-            found.setdefault(incarnation, set()).update(records)
+    found: dict[int, set[Stored]] = {}
+    for path in run.glob(f"*/{SEGMENT_PREFIX}*"):
+        with machine_faults(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just deleted, or just begun.
+            segment, records, _ = read_segment(path)
+            found.setdefault(segment.start.incarnation, set()).update(records)
     return list(found.values())
-
-
-def _read_file(data: memoryview) -> tuple[int, list[Record], int, int]:
-    """Return a file's incarnation and records, and the position and offset of their end. Raises ValueError."""
-    state = []
-    for frame in _frames(data, 0):
-        if not frame:
-            break
-        state.append(frame)
-    else:
-        raise ValueError("its beginning is damaged")
-    incarnation, position = _decode_start(state[0])
-    offset = _length_of(state) + _HEADER_BYTES
-    later = list(_frames(data[offset:], position))
-    records = [record for frame in (*state[1:], *later) for record in _decode_records(frame)]
-    return incarnation, records, position + _length_of(later), offset + _length_of(later)
-
-
-def _frames(data: memoryview, position: int) -> Iterator[memoryview]:
-    """Yield the content of each frame, up to the first that is cut or damaged. ``data`` begin at ``position``."""
-    offset = 0
-    while offset + _HEADER_BYTES <= len(data):
-        length, end, checksum = _FRAME.unpack_from(data, offset)
-        offset += _HEADER_BYTES + length
-        content = data[offset - length : offset]
-        if end != position + offset or offset > len(data) or crc32(content) != checksum:
-            return
-        yield content
-
-
-def _length_of(frames: Sequence[memoryview]) -> int:
-    return sum(_HEADER_BYTES + len(frame) for frame in frames)
-
-
-def _state_pieces(incarnation: int, position: int, state: Sequence[Record]) -> Iterator[bytes]:
-    def contents() -> Iterator[bytes]:
-        yield _encode((incarnation, position))
-        for first in range(0, len(state), _RECORDS_AT_ONCE):
-            yield _encode(state[first : first + _RECORDS_AT_ONCE])
-        yield b""
-
-    offset = 0
-    for content in contents():
-        offset += _HEADER_BYTES + len(content)
-        yield from (_FRAME.pack(len(content), offset, crc32(content)), content)
-
-
-def _size_of(state: Sequence[Record]) -> int:
-    return sum(_RECORD_BYTES + len(each.pvalue.value) for each in state if type(each) is Accepted)
-
-
-def _write(descriptor: int, offset: int, pieces: Iterable[bytes | memoryview]) -> int:
-    """Write pieces into a file, and return the offset of their end."""
-    with open(descriptor, "wb", _BUFFER_BYTES, closefd=False) as file:
-        file.seek(offset)
-        file.writelines(pieces)
-        return file.tell()
-
-
-@contextlib.contextmanager
-def _replacing(path: Path) -> Iterator[int]:
-    """Open a new private file, which takes the place of ``path`` if the block succeeds."""
-    temporary = path.with_suffix(".tmp")
-    temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-    try:
-        yield descriptor
-        temporary.replace(path)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
-        raise
-    finally:
-        os.close(descriptor)
-
-
-def _is_at(file: os.stat_result, path: Path) -> bool:
-    try:
-        return os.path.samestat(file, path.stat())
-    except OSError:
-        return False

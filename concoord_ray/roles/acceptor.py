@@ -1,6 +1,6 @@
 """Run an acceptor as a process: step the core (``paxos.acceptor``), persist, then answer.
 
-With ``storage=`` its records are synced to a database, in groups (``GroupCommit``). Otherwise they are appended to an
+With ``storage=`` its records are synced to its log, in groups (``GroupCommit``). Otherwise they are appended to an
 unsynced ``Journal``, which takes no system call on the event loop.
 
 An acceptor connects only to the registries; replicas connect to it.
@@ -22,12 +22,13 @@ from queue import Empty, SimpleQueue
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.disk.acceptor_storage import DurableStorage, EnsembleMetadata, Stored, set_aside
+from concoord_ray.disk.acceptor_state import EnsembleMetadata, Stored
+from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
 from concoord_ray.disk.files import open_furthest
 from concoord_ray.disk.journal import Journal, Limits
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
-from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, Truncated, View
+from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.member_directory import Boot, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.messaging import MessageHandler, Messenger, PeerSender, begin_again_if_free
 from concoord_ray.roles.metrics import SYNC_DURATION, Meter
@@ -35,12 +36,10 @@ from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)
 
-#: The journal is rewritten after about this many truncations of the log. Each rewrite copies the remaining votes.
-_TRUNCATIONS_PER_REWRITE = 4
+#: The journal begins a new segment after about this many truncations of the log.
+_TRUNCATIONS_PER_SEGMENT = 4
 #: With ``storage=``, how often an acceptor checks that its files are still there.
 _CHECK_INTERVAL_S = 1.0
-#: Only commits delete truncated rows, so at rest the last truncation is committed again, with this pause in between.
-_PURGE_PAUSE_S = 0.02
 #: Without it, how often the journal's newest records go to its file, and so how soon it catches up after a full disk.
 _JOURNAL_INTERVAL_S = 0.25
 
@@ -117,6 +116,8 @@ class AcceptorRole(MessageHandler):
     def _repair(self, storage: DurableStorage) -> None:
         """Write removed files again. If that fails, the acceptor keeps voting, and its status shows the error."""
         with self._storage_lock:
+            if storage.is_intact:  # A commit was just replacing a segment.
+                return
             try:
                 copy = storage.write_copy()
             except StorageError as error:
@@ -185,8 +186,6 @@ class AcceptorRole(MessageHandler):
             self._data.tick(self._core.records)
         else:
             self._check_storage()
-            if self._commits is not None and self._data.is_purging and (below := self._core.truncated_below):
-                self._commits.submit([Truncated(below, 0)], partial(self.messenger.tick_in, _PURGE_PAUSE_S))
 
     @override
     def broken(self, error: BaseException) -> None:
@@ -344,7 +343,7 @@ def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
 
 
 def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
-    limits = Limits(_TRUNCATIONS_PER_REWRITE * boot.config.snapshot_log_bytes, boot.config.disk_retry_s)
+    limits = Limits(_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes, boot.config.disk_retry_s)
 
     def opened(directory: Path) -> Journal:
         # Each directory gets an incarnation of its own: only one of them will have that incarnation's votes (Rule P3).
@@ -354,7 +353,7 @@ def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
 
 
 def _open_storage(boot: Boot) -> DurableStorage:
-    """Open the acceptor's database. If it is corrupt, rename its directory, and start as a new acceptor."""
+    """Open the acceptor's directory. If it is corrupt, rename its directory, and start as a new acceptor."""
 
     def opened(directory: Path) -> DurableStorage:
         return DurableStorage(

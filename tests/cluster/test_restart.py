@@ -28,7 +28,7 @@ from concoord_ray.cluster.restart import (
     usable,
 )
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import FILE_NAME
+from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.disk.files import HAS_BEGUN
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
@@ -36,7 +36,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Joined, Member, Record, Role, View
 from concoord_ray.roles.acceptor import metadata_of
 from concoord_ray.roles.member_directory import Boot, MemberReport
-from tests.disk.pieces import HIGH, accepted, flip, opened
+from tests.disk.pieces import HIGH, accepted, flip, last_segment, opened
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, proposed, view
 
 OTHER = "f" * 32
@@ -379,7 +379,7 @@ def test_find_data_fails_if_the_newest_data_leave_between_two_scans(
 def test_unreadable_data_of_a_replaced_ensemble_are_ignored(disk: Disk, tmp_path: Path) -> None:
     for index in range(3):
         disk.save(index, 5000)
-        flip(disk.directory(Role.ACCEPTOR, index) / FILE_NAME, 20, 0xFF)
+        flip(last_segment(disk.directory(Role.ACCEPTOR, index)), 20, 0xFF)
     later = Disk(tmp_path, OTHER, generation=1_700_000_000)
     later.metadata = msgspec.structs.replace(later.metadata, replaced=(ENSEMBLE,))
     later.vote_all(FIRST)
@@ -463,7 +463,7 @@ def test_find_data_explains_how_to_recover_without_readable_acceptors(
     disk.save(0, 40)
     directories = [disk.directory(Role.ACCEPTOR, index) for index in range(3)]
     for directory in directories:
-        flip(directory / FILE_NAME, 20, 0xFF)
+        flip(last_segment(directory), 20, 0xFF)
     answers.left += [scan(disk)]
     with pytest.raises(ConfigurationError) as raised:
         find_data(str(tmp_path), NAME, until_s=0.0)
@@ -476,7 +476,7 @@ def test_find_data_explains_how_to_recover_without_readable_acceptors(
 
 def test_find_data_waits_for_a_readable_acceptor(disk: Disk, tmp_path: Path, answers: Scans) -> None:
     whole = scan(disk)
-    flip(disk.directory(Role.ACCEPTOR, 0) / FILE_NAME, 20, 0xFF)
+    flip(last_segment(disk.directory(Role.ACCEPTOR, 0)), 20, 0xFF)
     ((_, damaged),) = finds(disk)
     partly = [("node", msgspec.structs.replace(damaged, acceptors={0: None}))]
     answers.left += [(partly, partly), (partly, partly), whole]
@@ -488,21 +488,21 @@ def test_find_data_fails_at_once_if_a_majority_is_damaged(disk: Disk, tmp_path: 
     for index in range(3):
         disk.save(index)
     for index in range(2):
-        flip(disk.directory(Role.ACCEPTOR, index) / FILE_NAME, 20, 0xFF)
+        flip(last_segment(disk.directory(Role.ACCEPTOR, index)), 20, 0xFF)
     answers.left += [scan(disk)]
     with pytest.raises(ConfigurationError, match="the data of 0, 1 are not there"):
         find_data(str(tmp_path), NAME, until_s=math.inf)
 
 
 def test_journals_give_only_what_a_majority_has_accepted_in_one_ballot_up_to_the_first_gap() -> None:
-    both: set[Record] = {Joined(FIRST), accepted(0, b"a"), accepted(1, b"b"), accepted(3, b"d")}
-    journals: list[set[Record]] = [{*both, accepted(2, b"c")}, {*both, accepted(2, b"c", HIGH)}]
+    both: set[Stored] = {Joined(FIRST), accepted(0, b"a"), accepted(1, b"b"), accepted(3, b"d")}
+    journals: list[set[Stored]] = [{*both, accepted(2, b"c")}, {*both, accepted(2, b"c", HIGH)}]
     assert [decided(journals, slot) for slot in (0, 1, 2, 3)] == [(b"a", b"b"), (b"b",), (), (b"d",)]
 
 
 def test_journals_are_read_across_a_stop_sign_and_without_its_void_slots() -> None:
     second = view(1, (0, 1, 2), first_slot=1)
-    old: set[Record] = {Joined(FIRST), proposed(second), accepted(1, b"void")}
-    new: set[Record] = {*old, Joined(second), accepted(1, b"valid", HIGH, 1)}
+    old: set[Stored] = {Joined(FIRST), proposed(second), accepted(1, b"void")}
+    new: set[Stored] = {*old, Joined(second), accepted(1, b"valid", HIGH, 1)}
     assert decided([old, old], 1) == ()
     assert decided([new, new], 0) == (proposed(second).pvalue.value, b"valid")

@@ -13,7 +13,7 @@ from pathlib import Path
 from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record, Truncated
-from tests.disk.pieces import START, accepted, opened
+from tests.disk.pieces import START, accepted, opened, small_segments
 
 #: The number of slots that an appender keeps, and that between its truncations.
 KEPT, TRUNCATED_EVERY = 40, 25
@@ -46,11 +46,11 @@ def append_of(slot: int) -> list[Record]:
 
 def append_for_ever(directory: Path, acknowledge: Connection) -> None:
     """Append slot after slot, and send the number of each one that is written."""
-    with opened(directory) as storage:
+    with small_segments(), opened(directory) as storage:
         present = storage.load()
         if not present:
             storage.append(START)
-        slot = storage._account.highest_slot + 1
+        slot = max((slot for slot, _ in storage._state.votes), default=-1) + 1
         while True:
             storage.append(append_of(slot))
             acknowledge.send(slot)

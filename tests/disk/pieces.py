@@ -6,11 +6,14 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
+from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.disk.acceptor_storage import DurableStorage
+from concoord_ray.disk.vote_log import segment_paths
 from concoord_ray.paxos.messages import Accepted, Ballot, Joined, Member, Promised, PValue, Record, Role, View
 
-INCARNATION = 0xFEDC_BA98_7654_3210  # Uses all 64 bits, which SQLite's own integers cannot hold.
+INCARNATION = 0xFEDC_BA98_7654_3210  # Uses all 64 bits.
 LOW, HIGH = Ballot(1, 0, 7), Ballot(2, 1, 8)
 VIEW = View(0, (Member(Role.ACCEPTOR, 0, INCARNATION),), (0,))
 START: tuple[Record, ...] = (Joined(VIEW), Promised(0, LOW))
@@ -52,6 +55,17 @@ def records(directory: Path) -> list[Record]:
     """Return the records that a restarted acceptor would load."""
     with opened(directory) as storage:
         return storage.load()
+
+
+def last_segment(directory: Path) -> Path:
+    return segment_paths(directory)[-1]
+
+
+@contextmanager
+def small_segments() -> Iterator[None]:
+    """Let every truncation begin a segment, and copy no vote into it."""
+    with patch.object(acceptor_storage, "_GROWTH_BYTES", 0), patch.multiple(vote_log, _COPIED_BYTES=0, _ZEROS_BYTES=50):
+        yield
 
 
 def crashed(directory: Path, to: Path, appends: Sequence[Sequence[Record]]) -> Path:

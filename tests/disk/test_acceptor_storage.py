@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import random
-import sqlite3
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, set_aside
+from concoord_ray.disk import vote_log
+from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
+from concoord_ray.disk.files import sync_data
+from concoord_ray.disk.vote_log import segment_paths
 from concoord_ray.errors import StorageError, StorageFailed
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import (
@@ -27,7 +29,18 @@ from concoord_ray.paxos.messages import (
     Truncated,
     View,
 )
-from tests.disk.pieces import HIGH, INCARNATION, LOW, START, VIEW, accepted, accepted_slots, opened, records
+from tests.disk.pieces import (
+    HIGH,
+    INCARNATION,
+    LOW,
+    START,
+    VIEW,
+    accepted,
+    accepted_slots,
+    opened,
+    records,
+    small_segments,
+)
 
 LEADER = Member(Role.REPLICA, 0, 1)
 SLOTS_AN_EPOCH = 50
@@ -35,11 +48,6 @@ SLOTS_AN_EPOCH = 50
 
 def size_bytes(directory: Path) -> int:
     return sum(file.stat().st_size for file in directory.iterdir())
-
-
-def rows_on_disk(storage: DurableStorage) -> int:
-    """Count the rows in the database, with those that are truncated but not yet purged."""
-    return sum(1 for _ in storage._database.rows())
 
 
 def view(epoch: int) -> View:
@@ -60,16 +68,6 @@ def memory(one: Acceptor) -> tuple[View | None, int, list[Message]]:
         asked.receive(LEADER, Ping(epoch, epoch, 0))
         asked.receive(LEADER, P1a(view(epoch), Ballot(1 << 40, 0, 1), 0))
     return one.view, one.truncated_below, [send.message for send in asked.outputs.take().send]
-
-
-def append_until_it_fails(storage: DurableStorage) -> tuple[int, str]:
-    """Return the slot whose append failed, and the error."""
-    for slot in range(10_000):
-        try:
-            storage.append([accepted(slot, b"v" * 1000)])
-        except StorageFailed as error:
-            return slot, str(error)
-    raise AssertionError("nothing failed")
 
 
 class Leaders:
@@ -100,7 +98,7 @@ def test_a_restored_acceptor_answers_as_before(tmp_path: Path, seed: int) -> Non
     leaders, rng = Leaders(seed), random.Random(seed)
     live = Acceptor(Member(Role.ACCEPTOR, 0, INCARNATION), page_bytes=1 << 20)
     for run_id in range(6):
-        with opened(tmp_path / "data", incarnation=INCARNATION + run_id) as storage:
+        with small_segments(), opened(tmp_path / "data", incarnation=INCARNATION + run_id) as storage:
             assert memory(restored(storage)) == memory(live)
             live = restored(storage)
             for _ in range(120):
@@ -148,16 +146,13 @@ def test_truncation_removes_all_records_of_dropped_epochs(tmp_path: Path) -> Non
     assert records(tmp_path / "data") == kept
 
 
-@pytest.mark.parametrize("rows", [1, 63, 64, 65, 1000])
-def test_an_append_of_any_size_is_one_commit(tmp_path: Path, rows: int) -> None:
-    with opened(tmp_path / "data") as storage:
-        storage.append(START)
-        before = storage._account.commit
-        storage.append(accepted_slots(range(rows)))
-        assert storage._account.commit == before + 1
+@pytest.mark.parametrize("votes", [1, 1000])
+def test_an_append_of_any_size_is_one_sync(tmp_path: Path, votes: int) -> None:
+    with opened(tmp_path / "data") as storage, patch.object(vote_log, "sync_data", wraps=sync_data) as sync:
+        storage.append([*START, *accepted_slots(range(votes))])
         storage.append([])
-        assert storage._account.commit == before + 1
-    assert records(tmp_path / "data") == [START[0], *accepted_slots(range(rows)), START[1]]
+        assert sync.call_count == 1
+    assert records(tmp_path / "data") == [START[0], *accepted_slots(range(votes)), START[1]]
 
 
 def test_values_of_any_size_are_loaded(tmp_path: Path) -> None:
@@ -177,12 +172,12 @@ def test_existing_data_keep_their_incarnation(tmp_path: Path) -> None:
         assert storage.incarnation == 5
 
 
-def test_a_data_directory_has_a_lock_a_watermark_and_a_database(tmp_path: Path) -> None:
+def test_a_data_directory_has_a_lock_a_watermark_and_a_segment_that_only_its_user_can_read(tmp_path: Path) -> None:
     data = tmp_path / "data"
     for _ in range(2):
-        with opened(data):
-            assert {file.name for file in data.iterdir()} == {"lock", "watermark", FILE_NAME, f"{FILE_NAME}-wal"}
-        assert {file.name for file in data.iterdir()} == {"lock", "watermark", FILE_NAME}
+        records(data)
+        modes = {file.name: file.stat().st_mode & 0o777 for file in data.iterdir()}
+        assert modes == dict.fromkeys(("lock", "watermark", f"votes-{1:020}"), 0o600)
 
 
 def test_data_of_another_member_are_refused_and_left_alone(tmp_path: Path) -> None:
@@ -229,98 +224,40 @@ def test_only_the_last_directories_set_aside_are_kept(tmp_path: Path) -> None:
     assert (left["data.corrupt-12"] / "file").read_bytes() == b"12"
 
 
-def test_all_appends_fail_after_a_full_disk(tmp_path: Path) -> None:
-    with opened(tmp_path / "data") as storage:
-        storage.append(START)
-        storage._database._connection.execute("PRAGMA max_page_count=20")
-        slot, error = append_until_it_fails(storage)
-        assert "database or disk is full" in error
-        assert "Make room" in error
-        storage._database._connection.execute("PRAGMA max_page_count=1000000")
-        with pytest.raises(StorageFailed, match=r"failed before: database or disk is full"):
-            storage.append([accepted(slot)])
-    assert slot > 10
-    assert records(tmp_path / "data")[1:-1] == [accepted(s, b"v" * 1000) for s in range(slot)]
+def test_a_large_vote_stays_in_its_segment_until_it_is_truncated(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    large = accepted(10, b"v" * 3_000_000)
+    with opened(data) as storage:
+        storage.append([*START, large])
+        (first,) = segment_paths(data)
+        for below in range(1, 11):
+            storage.append([accepted(10 + below), Truncated(below, 0)])
+            assert segment_paths(data)[0] == first
+            assert size_bytes(data) < 3_200_000
+    assert large in records(data)
+    with opened(data) as storage:
+        storage.append([Truncated(11, 0)])
+    assert size_bytes(data) < 100_000
+    assert records(data) == [START[0], Truncated(11, 0), *accepted_slots(range(11, 21)), START[1]]
 
 
-def test_an_append_that_does_not_fit_is_rolled_back(tmp_path: Path) -> None:
-    with opened(tmp_path / "data") as storage:
-        storage.append(START)
-        storage.append([accepted(0)])  # Nothing is left to purge, which would be one more transaction.
-        assert not storage.is_purging
-        storage._database._connection.execute("PRAGMA max_page_count=200")
-        with pytest.raises(StorageFailed, match="database or disk is full"):
-            storage.append([accepted(slot, b"v" * 1000) for slot in range(1, 1000)])
-    assert records(tmp_path / "data") == [START[0], accepted(0), START[1]]
+def test_no_segment_is_begun_in_a_directory_that_was_moved(tmp_path: Path) -> None:
+    with small_segments(), opened(tmp_path / "data") as storage:
+        (tmp_path / "data").rename(tmp_path / "moved")
+        storage.append([*START, accepted(1), Truncated(1, 0)])
+    assert accepted(1) in records(tmp_path / "moved")
 
 
-def test_a_failed_checkpoint_is_not_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """SQLite's automatic checkpoints would ignore the error, but the kernel reports a failed write-back only once."""
-    with opened(tmp_path / "data") as storage:
-        tried: list[str] = []
-
-        def checkpoint(mode: str) -> None:
-            tried.append(mode)
-            raise sqlite3.OperationalError("disk I/O error")
-
-        monkeypatch.setattr(storage._database, "_checkpoint", checkpoint)
-        slot, error = append_until_it_fails(storage)
-        assert "disk I/O error" in error
-        for _ in range(2):
-            with pytest.raises(StorageFailed, match="failed before"):
-                storage.append([accepted(0)])
-        assert tried == ["PASSIVE"]
-    assert records(tmp_path / "data")[:-1] == [accepted(s, b"v" * 1000) for s in range(slot + 1)]  # Unacknowledged.
-
-
-def test_sqlite_syncs_every_commit_and_has_no_automatic_checkpoints(tmp_path: Path) -> None:
-    with opened(tmp_path / "data") as storage:
-        ask = storage._database._connection.execute
-        settings = {name: ask(f"PRAGMA {name}").fetchone()[0] for name in (
-            "journal_mode", "synchronous", "fullfsync", "checkpoint_fullfsync", "wal_autocheckpoint", "locking_mode",
-        )}  # fmt: skip
-    assert settings == {
-        "journal_mode": "wal", "synchronous": 2, "fullfsync": 1, "checkpoint_fullfsync": 1, "wal_autocheckpoint": 0,
-        "locking_mode": "exclusive",
-    }  # fmt: skip
-
-
-def test_a_setting_that_sqlite_refuses_raises_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.disk.sqlite_table._SETTINGS", (("journal_mode", "MEMORY", "wal"),))
-    with (
-        pytest.raises(StorageFailed, match="answers 'memory' to journal_mode=MEMORY, not 'wal'"),
-        opened(tmp_path / "d"),
-    ):
-        pass
-
-
-def test_each_commit_purges_a_limited_number_of_truncated_rows(tmp_path: Path) -> None:
-    """It purges more rows than it adds, so that the purge ends."""
-    with opened(tmp_path / "data") as storage:
-        storage.append([*START, *accepted_slots(range(5000))])
-        storage.append([Truncated(5000, 0)])
-        left = [rows_on_disk(storage)]
-        assert storage.load() == [START[0], Truncated(5000, 0), START[1]]
-        while left[-1] > 100:
-            storage.append([accepted(5000 + len(left))])
-            left.append(rows_on_disk(storage))
-        assert all(0 < before - after <= 300 for before, after in itertools.pairwise(left))
-        large = [accepted(6000 + slot, b"v" * 400_000) for slot in range(20)]
-        storage.append(large)
-        storage.append([Truncated(7000, 0)])
-        assert 10 < rows_on_disk(storage) < 25
-
-
-def test_the_purge_of_truncated_rows_continues_after_a_restart(tmp_path: Path) -> None:
-    with opened(tmp_path / "data") as storage:
-        storage.append([*START, *accepted_slots(range(2000))])
-        storage.append([Truncated(2000, 0)])
-        assert rows_on_disk(storage) > 1000
-    with opened(tmp_path / "data") as storage:
-        for slot in range(2000, 2020):
-            storage.append([accepted(slot)])
-        assert rows_on_disk(storage) == 25
-    assert records(tmp_path / "data") == [START[0], Truncated(2000, 0), *accepted_slots(range(2000, 2020)), START[1]]
+def test_a_removed_earlier_segment_is_noticed_and_written_again(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    with small_segments(), opened(data) as storage:
+        storage.append([*START, accepted(1), Truncated(1, 0)])
+        was_intact = storage.is_intact
+        segment_paths(data)[0].unlink()
+        assert was_intact
+        assert not storage.is_intact
+        storage.replaced_by(storage.write_copy()).close()
+    assert accepted(1) in records(data)
 
 
 @pytest.mark.slow
@@ -332,20 +269,6 @@ def test_disk_use_is_flat_over_many_slots(tmp_path: Path) -> None:
             truncation = [Truncated(slot - kept, 0)] if slot % 1000 == 0 and slot > kept else []
             storage.append([*accepted_slots(range(slot, slot + group)), *truncation])
             sizes.append(size_bytes(data))
-    assert max(sizes) < 12 << 20
+    assert max(sizes) < 3 << 20
     assert max(sizes[len(sizes) // 2 :]) <= max(sizes[: len(sizes) // 2]) * 1.05
     assert len(records(data)) < 2 * kept
-
-
-def test_the_database_file_shrinks_after_a_large_truncation(tmp_path: Path) -> None:
-    data = tmp_path / "data"
-    with opened(data) as storage:
-        for slot in range(0, 2000, 100):
-            storage.append([accepted(one, b"v" * 10_000) for one in range(slot, slot + 100)])
-        storage.append([Truncated(2000, 0)])
-        full = (data / FILE_NAME).stat().st_size
-        for slot in range(2000, 2200):
-            storage.append([accepted(slot)])
-    assert full > 20 << 20
-    assert (data / FILE_NAME).stat().st_size < 8 << 20
-    assert records(data)[1:-1] == accepted_slots(range(2000, 2200))

@@ -1,4 +1,4 @@
-"""A database is opened only with the watermark that it was created with."""
+"""A log is opened only with the watermark that it was created with."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, Watermark, read_votes, set_aside
+from concoord_ray.disk.acceptor_state import DataIdentity
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.sqlite_table import log_of
+from concoord_ray.disk.acceptor_storage import Watermark, read_votes, set_aside
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Promised, Record, Role
 from tests.disk.pieces import HIGH, START, accepted, accepted_slots, crashed, opened, records
 
-LOG = log_of(Path(FILE_NAME)).name
-TWO_LIVES = r"acceptor\.sqlite: it is of acceptor 0 of ensemble 'e' in incarnation 1, .* in incarnation 2: .*elsewhere"
+LOG = f"votes-{1:020}"
+TWO_LIVES = r"its log is of acceptor 0 of ensemble 'e' in incarnation 1, .* in incarnation 2: .*elsewhere"
 
 
 def put(files: tuple[str, ...], source: Path, to: Path) -> None:
@@ -40,9 +40,9 @@ def data(tmp_path: Path) -> Path:
     return data
 
 
-def test_a_database_that_was_set_aside_is_refused_when_copied_back(data: Path) -> None:
-    """The database is sound, belongs to this member, and has more commits than the watermark asks for."""
-    put((FILE_NAME, LOG), data.with_name("data.corrupt-1"), data)
+def test_a_log_that_was_set_aside_is_refused_when_copied_back(data: Path) -> None:
+    """The log is sound, belongs to this member, and has more commits than the watermark asks for."""
+    put((LOG,), data.with_name("data.corrupt-1"), data)
     with pytest.raises(StorageCorrupt, match=TWO_LIVES), opened(data, incarnation=3):
         pass
     with pytest.raises(StorageCorrupt, match=TWO_LIVES):
@@ -52,21 +52,21 @@ def test_a_database_that_was_set_aside_is_refused_when_copied_back(data: Path) -
         assert (storage.incarnation, storage.load()) == (3, [])
 
 
-def test_a_crashed_database_that_was_set_aside_is_refused_when_copied_back(data: Path, tmp_path: Path) -> None:
+def test_a_crashed_log_that_was_set_aside_is_refused_when_copied_back(data: Path, tmp_path: Path) -> None:
     left = crashed(tmp_path / "data.corrupt-1", tmp_path / "left", [[accepted(20)]])
     assert (left / LOG).stat().st_size > 0
-    put((FILE_NAME, LOG), left, data)
+    put((LOG,), left, data)
     with pytest.raises(StorageCorrupt, match=TWO_LIVES), opened(data):
         pass
 
 
-def test_a_database_with_the_watermark_of_another_incarnation_is_refused(data: Path) -> None:
+def test_a_log_with_the_watermark_of_another_incarnation_is_refused(data: Path) -> None:
     put((WATERMARK,), data.with_name("data.corrupt-1"), data)
     with pytest.raises(StorageCorrupt, match=r"in incarnation 2, .* in incarnation 1: .*elsewhere"), opened(data):
         pass
 
 
-@pytest.mark.parametrize("files", [(FILE_NAME, LOG), (WATERMARK,)])
+@pytest.mark.parametrize("files", [(LOG,), (WATERMARK,)])
 @pytest.mark.parametrize(("ensemble", "index"), [("e", 1), ("other", 0)])
 def test_files_of_another_member_are_refused_and_can_be_put_right(
     data: Path, files: tuple[str, ...], ensemble: str, index: int
@@ -86,12 +86,12 @@ def test_files_of_another_member_are_refused_and_can_be_put_right(
     assert records(data) == kept
 
 
-def test_a_database_copied_into_a_half_created_directory_is_not_deleted(data: Path, tmp_path: Path) -> None:
-    """An interrupted creation removes its own files when it starts again, but not this database."""
+def test_a_log_copied_into_a_half_created_directory_is_not_deleted(data: Path, tmp_path: Path) -> None:
+    """An interrupted creation removes its own files when it starts again, but not this log."""
     cut = tmp_path / "cut"
     cut.mkdir()
     Watermark.create(cut, DataIdentity("e", Role.ACCEPTOR, 0, 2))
-    put((FILE_NAME, LOG), data.with_name("data.corrupt-1"), cut)
+    put((LOG,), data.with_name("data.corrupt-1"), cut)
     for _ in range(2):
         with pytest.raises(StorageCorrupt, match=TWO_LIVES), opened(cut):
             pass

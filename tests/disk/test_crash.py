@@ -37,7 +37,7 @@ def received(connection: Connection) -> list[int]:
 
 
 def test_acknowledged_records_survive_kill_9(tmp_path: Path) -> None:
-    """Ten times on the same data, in the middle of appends, truncations and checkpoints."""
+    """Ten times on the same data, in the middle of appends, truncations and changes of segment."""
     data, rng, acknowledged = tmp_path / "data", random.Random(1), -1
     for _ in range(KILLS):
         with child(append_for_ever, data) as (process, acknowledgements):

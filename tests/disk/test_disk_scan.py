@@ -9,12 +9,12 @@ import pytest
 
 from concoord_ray.cluster import restart
 from concoord_ray.cluster.restart import NO_SNAPSHOT, NodeData, scan_disk
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, Votes, Watermark, set_aside
+from concoord_ray.disk.acceptor_state import DataIdentity
+from concoord_ray.disk.acceptor_storage import Votes, Watermark, set_aside
 from concoord_ray.disk.files import DataDirectory, DirectoryLock, directories_of, is_locked
-from concoord_ray.disk.sqlite_table import sound_rows
 from concoord_ray.paxos.messages import Role
 from tests.disk.children import child
-from tests.disk.pieces import HIGH, accepted_slots, flip, opened
+from tests.disk.pieces import HIGH, accepted_slots, flip, last_segment, opened
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, metadata, proposed, view
 
 
@@ -64,7 +64,7 @@ def test_truncated_stop_signs_are_not_reported(disk: Disk) -> None:
     assert (votes.joined, votes.proposed) == ((later,), ())
 
 
-def test_truncated_stop_signs_are_not_reported_before_they_are_purged(disk: Disk) -> None:
+def test_truncated_stop_signs_are_not_reported_before_they_are_deleted(disk: Disk) -> None:
     later = view(1, (0, 1), first_slot=2001)
     disk.vote(0, FIRST, *accepted_slots(range(2000)), proposed(later))
     assert votes_of(scanned(disk), 0).proposed
@@ -84,7 +84,7 @@ def test_half_created_data_of_an_acceptor_are_not_reported(disk: Disk) -> None:
     directory = disk.directory(Role.ACCEPTOR, 0)
     directory.mkdir()
     Watermark.create(directory, DataIdentity(ENSEMBLE, Role.ACCEPTOR, 0, 1))
-    (directory / FILE_NAME).write_bytes(b"half of a database")
+    (directory / f"votes-{1:020}").write_bytes(b"half of a segment")
     before = bytes_in(disk.root)
     kept = scanned(disk)
     assert (kept.acceptors, kept.may_have_begun) == ({}, False)
@@ -128,11 +128,11 @@ def test_a_replica_whose_only_directory_is_set_aside_during_the_scan_has_no_snap
 
 
 def test_damaged_data_are_reported_with_their_path(disk: Disk) -> None:
-    database = disk.vote(0, FIRST) / FILE_NAME
-    flip(database, 20, 0xFF)
+    segment = last_segment(disk.vote(0, FIRST))
+    flip(segment, 20, 0xFF)
     kept = scanned(disk)
     assert kept.acceptors == {0: None}
-    assert str(database) in kept.faults[str(database.parent)]
+    assert f"{segment.parent}: the head of {segment.name}" in kept.faults[str(segment.parent)]
     assert kept.may_have_begun
 
 
@@ -159,14 +159,6 @@ def test_data_of_a_running_process_are_reported_as_in_use(disk: Disk) -> None:
     assert (kept.acceptors, kept.replicas, kept.faults) == ({0: None}, {0: NO_SNAPSHOT}, {})
     kept = scanned(disk)
     assert (votes_of(kept, 0).dropped_below, kept.replicas, kept.in_use) == (5, {0: 5}, ())
-
-
-def test_an_acceptor_can_start_while_its_data_are_read(disk: Disk) -> None:
-    directory = disk.vote(0, FIRST)
-    rows = sound_rows(directory / FILE_NAME)
-    next(rows)
-    disk.vote(0, dropped(5))
-    assert votes_of(scanned(disk), 0).dropped_below == 5
 
 
 @pytest.mark.parametrize("joined", [True, False])
@@ -200,9 +192,9 @@ def test_empty_and_missing_directories_have_no_data(disk: Disk) -> None:
 def test_the_metadata_is_read_from_any_undamaged_acceptor(disk: Disk) -> None:
     directories = disk.vote_all(FIRST)
     for directory in directories[:2]:
-        flip(directory / FILE_NAME, 20, 0xFF)
+        flip(last_segment(directory), 20, 0xFF)
     assert scanned(disk).metadata == metadata(disk.root)
-    flip(directories[2] / FILE_NAME, 20, 0xFF)
+    flip(last_segment(directories[2]), 20, 0xFF)
     kept = scanned(disk)
     assert (kept.metadata, kept.may_have_begun, list(kept.faults)) == (None, True, list(map(str, directories)))
 

@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import Stored
+from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record
 from concoord_ray.roles import acceptor
 from concoord_ray.roles.acceptor import GroupCommit
+from concoord_ray.roles.metrics import SYNC_DURATION
 from tests.disk.pieces import START, accepted, accepted_slots, opened, records
 from tests.integration.waiting import until_async
 
@@ -255,8 +256,8 @@ async def test_released_records_are_in_durable_storage(tmp_path: Path) -> None:
             if slot % 7 == 0:
                 await asyncio.sleep(0)
         await asyncio.wait_for(group.close(), PATIENCE_S)
-        assert storage._account.commit < 400  # Grouped.
-        storage._database.close()
+        assert len(group.meter.observed[SYNC_DURATION]) < 400  # Grouped.
+        storage._log.close()
         broken = GroupCommit(storage.append, asyncio.get_running_loop(), failures.append)
         broken.submit([accepted(1000)], lambda: released.append(1000))
         await asyncio.wait_for(broken.close(), PATIENCE_S)

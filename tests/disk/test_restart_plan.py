@@ -10,7 +10,7 @@ import pytest
 from concoord_ray.cluster.restart import RestartPlan, put_together, scan_disk
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Promised, Role
-from tests.disk.pieces import HIGH, accepted, flip, opened
+from tests.disk.pieces import HIGH, accepted, flip, last_segment, opened
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, acceptor, dropped, metadata, proposed, view
 
 
@@ -177,7 +177,7 @@ def test_data_that_were_written_again_after_a_removal_are_newer_than_an_earlier_
 
 def test_damaged_acceptor_data_do_not_count(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
-    flip(nodes["n1"].vote(1) / "acceptor.sqlite", 20, 0xFF)
+    flip(last_segment(nodes["n1"].vote(1)), 20, 0xFF)
     assert nodes.restart_plan() == RestartPlan(Size(3, 3), {0: "n0", 1: "n1", 2: "n2"}, "")
     assert "the data of 1, 2 are not there" in nodes.restart_plan("n0", "n1").lack
 

@@ -17,13 +17,13 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk import journal
-from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_all_votes, read_journal
+from concoord_ray.disk import journal, vote_log
+from concoord_ray.disk.journal import Journal, Limits, read_all_votes, read_journal
 from concoord_ray.disk.temp_storage import TempSnapshots, sweep, tail_of, temp_dir_of
 from concoord_ray.errors import StorageBusy
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Promised, Record, Truncated
-from tests.disk.pieces import HIGH, START, VIEW, accepted, flipped
+from tests.disk.pieces import HIGH, START, VIEW, accepted, flipped, last_segment
 from tests.integration.waiting import until
 
 OLD, NEW = 7, 8
@@ -35,11 +35,15 @@ class Voter:
 
     def __init__(self, directory: Path, shared_memory: str = "", limits: Limits = LIMITS) -> None:
         self.journal = Journal(directory, shared_memory, limits, incarnation=OLD)
-        self.path, self.tail = directory / JOURNAL_NAME, tail_of(directory, shared_memory)
+        self.tail = tail_of(directory, shared_memory)
         self.core = Acceptor(VIEW.acceptors[0], page_bytes=1000)
         self.core.restore(found := self.journal.load())
         if not found:
             self.append(*START)
+
+    @property
+    def path(self) -> Path:
+        return last_segment(self.journal.directory)
 
     def append(self, *records: Record) -> None:
         self.core.restore(records)
@@ -54,7 +58,7 @@ class Voter:
     def would_survive(self) -> bool:
         """Return whether the next process would be this acceptor. If so, check that it would have the same state."""
         try:
-            found = read_journal(self.path, self.tail)
+            found = read_journal(self.journal.directory, self.tail)
         except ValueError:
             return False
         if found is not None:
@@ -80,8 +84,8 @@ class Disk:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.answers, self.is_full = threading.Event(), False
         self.answers.set()
-        self._write, self._patch = journal._write, monkeypatch
-        monkeypatch.setattr(journal, "_write", self.write)
+        self._write, self._patch = vote_log.write_at, monkeypatch
+        monkeypatch.setattr(vote_log, "write_at", self.write)
 
     def write(self, descriptor: int, offset: int, pieces: Iterable[bytes]) -> int:
         if threading.current_thread() is threading.main_thread():  # The event loop writes only to shared memory.
@@ -139,7 +143,11 @@ def test_nothing_is_synced_and_all_is_private(directory: Path, monkeypatch: pyte
 
 
 @pytest.mark.usefixtures("disk")
-def test_on_a_sound_disk_an_acceptor_survives_at_any_moment(directory: Path) -> None:
+@pytest.mark.parametrize("copied_bytes", [0, 1500])
+def test_on_a_sound_disk_an_acceptor_survives_at_any_moment(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, copied_bytes: int
+) -> None:
+    monkeypatch.setattr(vote_log, "_COPIED_BYTES", copied_bytes)
     rng, limits = random.Random(1), LIMITS._replace(growth_bytes=5000)
     voter = Voter(directory, limits=limits)
     for slot in range(200):
@@ -270,7 +278,7 @@ def test_records_that_were_never_answered_count_once_a_later_process_has_loaded_
     voter.append(accepted(0, bytes(2000)))
     voter.journal.close()
     voter.tail.write_bytes(files[voter.tail])  # The process has died when only the file had the record.
-    assert found_in(directory) == (OLD, [*START, accepted(0, bytes(2000))])
+    assert found_in(directory) == (OLD, [START[0], accepted(0, bytes(2000)), START[1]])
     voter.path.write_bytes(files[voter.path])
     assert found_in(directory) == (NEW, [])
 
@@ -281,9 +289,31 @@ def test_truncated_records_leave_the_file_and_promises_stay(directory: Path) -> 
     voter.append(Promised(0, HIGH))
     for slot in range(500):
         voter.append(accepted(slot, ballot=HIGH), Truncated(slot + 1, 0))
-        assert voter.path.stat().st_size < 4000
+        voter.journal._collect(20.0)
+        assert sum(path.stat().st_size for path in directory.glob("votes-*")) < 4000
     voter.assert_survives()
     assert Promised(0, HIGH) in found_in(directory)[1]
+
+
+@pytest.mark.usefixtures("disk")
+def test_a_large_vote_is_written_once_and_again_only_if_its_file_is_removed(directory: Path) -> None:
+    voter = Voter(directory)
+    voter.append(accepted(10, bytes(2_000_000)))
+    first = voter.path
+    for below in range(1, 4):
+        voter.append(Truncated(below, 0))
+        voter.catch_up()
+        assert first.exists()
+        assert voter.path.stat().st_size < 1000
+        assert voter.would_survive()
+    first.unlink()
+    assert not voter.would_survive()
+    voter.catch_up()
+    assert voter.would_survive()
+    voter.append(Truncated(11, 0))
+    voter.catch_up()
+    assert sum(path.stat().st_size for path in directory.iterdir()) < 3000
+    voter.assert_survives()
 
 
 def test_a_journal_that_was_moved_away_is_written_again_and_cannot_come_back(directory: Path, tmp_path: Path) -> None:

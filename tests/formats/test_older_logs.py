@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import shutil
+import sqlite3
 import struct
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +22,8 @@ from concoord_ray.cluster import gcs, members, restart
 from concoord_ray.cluster.initial_snapshot import check_kept_calls, unobserved
 from concoord_ray.disk import acceptor_storage, files
 from concoord_ray.disk.acceptor_storage import read_votes
-from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion
+from concoord_ray.disk.sqlite_votes import DATABASE_NAME
+from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
 from concoord_ray.paxos.messages import stop_sign
 from concoord_ray.protocol.commands import (
     RULES_VERSION,
@@ -190,6 +193,32 @@ def test_an_acceptor_does_not_open_the_votes_of_the_last_release(crashed: Path, 
     with pytest.raises(files.OtherFormat, match="an earlier release"), opened(crashed / "acceptor-0", ensemble="here"):
         pass
     assert contents(crashed) == before
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("DELETE FROM records WHERE kind=3", "rows of acceptor.sqlite are lost"),
+        ("DELETE FROM records WHERE kind=4", "rows of acceptor.sqlite are lost"),
+        ("UPDATE records SET content=x'00' WHERE kind=3", "does not match its checksum"),
+        ("UPDATE records SET content='text' WHERE kind=3", "does not match its checksum"),
+        ("DROP TABLE records", "SQLite cannot read"),
+    ],
+)
+def test_damage_to_the_database_of_the_last_release_is_detected(crashed: Path, statement: str, reason: str) -> None:
+    with closing(sqlite3.connect(crashed / "acceptor-0" / DATABASE_NAME)) as connection, connection:
+        connection.execute(statement)
+    with pytest.raises(StorageCorrupt, match=reason):
+        read_votes(crashed / "acceptor-0")
+
+
+def test_a_database_of_the_last_release_that_lacks_acknowledged_commits_is_detected(crashed: Path) -> None:
+    mark = acceptor_storage.read_watermark(crashed / "acceptor-0")
+    assert mark is not None
+    with closing(acceptor_storage.Watermark(crashed / "acceptor-0", mark.identity)) as watermark:
+        watermark.raise_to(mark.position + 1)
+    with pytest.raises(StorageCorrupt, match="was acknowledged"):
+        read_votes(crashed / "acceptor-0")
 
 
 class Stopped:

@@ -30,7 +30,7 @@ from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
 from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import EnsembleMetadata
+from concoord_ray.disk.acceptor_state import EnsembleMetadata
 from concoord_ray.disk.files import SnapshotFiles, write_file
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.net.handshake import PROTOCOL_VERSION

@@ -19,8 +19,6 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus, OutcomeUnknown, QuorumLost
-from concoord_ray.disk.acceptor_storage import FILE_NAME as DATABASE
-from concoord_ray.disk.sqlite_table import log_of
 from concoord_ray.protocol.execution_marker import SIZE_BYTES
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.members import a_follower, await_full_strength, kill, paused
@@ -82,13 +80,12 @@ def test_an_acceptor_stops_after_a_failed_sync_and_restarts_with_its_identity(st
     before = await_full_strength(NAME)
     old = before.acceptors[MEMBER]
     assert old.pid is not None
-    database = _directory(storage, "acceptor") / DATABASE
-    with one_failing_sync(old.pid, (database, log_of(database)), tmp_path / "calls") as seen:
+    with one_failing_sync(old.pid, (), tmp_path / "calls") as seen:
         fault = _await_fault(old, storage, counter)
         counter.increment(50)
         until(lambda: _now(old).pid not in (None, old.pid))
         calls = seen.calls()
-    assert "disk I/O error (SQLITE_IOERR_FSYNC)" in fault
+    assert "[Errno 5] Input/output error" in fault
     assert "it has all that it ever acknowledged" in fault
     assert [each.has_failed for each in calls[:-1]] == [False] * (len(calls) - 1)
     assert calls[-1].has_failed, "something was written after a sync had failed"

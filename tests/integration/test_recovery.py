@@ -13,7 +13,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.caller.ensemble_connection import connection_to
-from concoord_ray.disk.journal import JOURNAL_NAME
+from concoord_ray.disk.journal import read_all_votes
 from concoord_ray.disk.temp_storage import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, data_directory, kill, kill_with_data
@@ -67,7 +67,7 @@ def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last
     status = await_full_strength(name)
     directories = [data_directory(each) for each in status.acceptors]
     # A leader may ask only a majority.
-    until(lambda: sum(b"the last call" in (each / JOURNAL_NAME).read_bytes() for each in directories) >= 2)
+    until(lambda: sum("the last call" in repr(votes) for votes in read_all_votes(directories[0].parent)) >= 2)
     for acceptor, directory in zip(status.acceptors, directories, strict=True):
         assert acceptor.pid is not None
         os.kill(acceptor.pid, signal.SIGSTOP)  # It would write its tail again.

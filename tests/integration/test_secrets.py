@@ -15,8 +15,7 @@ import concoord_ray as concoord
 from concoord_ray.classic.join_ticket import known_token
 from concoord_ray.classic.private_files import users_token
 from concoord_ray.cluster.gcs import find_plan
-from concoord_ray.disk.acceptor_storage import FILE_NAME, from_row
-from concoord_ray.disk.sqlite_table import sound_rows
+from concoord_ray.disk.vote_log import SEGMENT_PREFIX, read_segment
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.ray_private.cluster import own_clusters
 from tests.integration.conftest import MakeEnsemble
@@ -33,13 +32,13 @@ def secret() -> bytes:
 
 
 def contents(folder: Path) -> dict[str, bytes]:
-    """Return the files below a folder by name. Of an acceptor's database, return only the values of the log."""
+    """Return the files below a folder by name. Of an acceptor's segments, return only the values of the log."""
     found: dict[str, bytes] = defaultdict(bytes)
     for path in filter(Path.is_file, folder.rglob("*")):
-        if path.name == FILE_NAME:
-            records = map(from_row, sound_rows(path))
+        if path.name.startswith(SEGMENT_PREFIX):
+            records = read_segment(path)[1]
             found["log"] += b"".join(each.pvalue.value for each in records if isinstance(each, Accepted))
-        elif not path.name.startswith(FILE_NAME):
+        else:
             found[path.name.partition("-")[0]] += path.read_bytes()
     return found
 
@@ -55,7 +54,7 @@ def test_no_backup_snapshot_or_log_has_a_secret(own_ensemble: MakeEnsemble, tmp_
     old = secret()
     assert repr(old) not in repr(find_plan(NAME))
     (tmp_path / "copy").mkdir(0o700)
-    for path in list((tmp_path / "data").rglob(f"{FILE_NAME}*")):  # A snapshot may let the acceptor drop its log.
+    for path in list((tmp_path / "data").rglob(f"{SEGMENT_PREFIX}*")):  # A snapshot may let the acceptor drop these.
         shutil.copy(path, tmp_path / "copy")
     concoord.shutdown(NAME)
     concoord.recover(NAME, source=tmp_path / "backup", **settings)
@@ -69,7 +68,7 @@ def test_no_backup_snapshot_or_log_has_a_secret(own_ensemble: MakeEnsemble, tmp_
     for each in (old, new, rays.encode(), users_token().encode(), known_token(None).key):
         for form in (each, each.hex().encode(), base64.b64encode(each)[:-4]):
             assert [name for name, data in found.items() if form in data] == []
-    private = [*tmp_path.iterdir(), *tmp_path.rglob(FILE_NAME), *tmp_path.rglob("snapshot-*")]
+    private = [*tmp_path.iterdir(), *tmp_path.rglob(f"{SEGMENT_PREFIX}*"), *tmp_path.rglob("snapshot-*")]
     assert [path for path in private if path.stat().st_mode & 0o077] == []
 
 

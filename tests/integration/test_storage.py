@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -100,13 +99,9 @@ def test_an_acceptor_with_corrupt_data_is_replaced_without_data_loss(
         counter.increment()
     old = await_full_strength(name).acceptors[0]
     concoord.shutdown(name)
-    (database,) = tmp_path.glob(f"{name}/*/acceptor-0/acceptor.sqlite")
-    until(lambda: not is_locked(database.parent))
-    with sqlite3.connect(database) as connection:
-        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    connection.close()
-    # A bit of every command that was accepted: SQLite leaves copies in free pages, and there it would do no harm.
-    database.write_bytes(database.read_bytes().replace(b"increment", b"incremenu"))
+    (segment,) = tmp_path.glob(f"{name}/*/acceptor-0/votes-*")
+    until(lambda: not is_locked(segment.parent))
+    segment.write_bytes(segment.read_bytes().replace(b"increment", b"incremenu", 1))
 
     own_ensemble(name, storage=str(tmp_path))
     status = await_full_strength(name)

@@ -46,7 +46,7 @@ def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Pat
             here.client.call(increment)
         slot = max(here.applied_slots())
         until(lambda: all(reach(here.boot(Role.REPLICA, index).data_directory()) >= slot for index in range(2)))
-        until(lambda: len(list(storage.glob("*/*/acceptor-?/acceptor.sqlite"))) == 3 and not faults(here))
+        until(lambda: len(list(storage.glob("*/*/acceptor-?/watermark"))) == 3 and not faults(here))
         here.restart(Role.ACCEPTOR, Role.REPLICA)
         assert here.client.call(increment) == 101
         assert [here.roles[Role.ACCEPTOR, index].messenger.me for index in range(3)] == voters

@@ -177,7 +177,7 @@ class FullStack(Cluster[Life]):
 
     def _start_member(self, host: Host, member: Member) -> Life:
         process, disk = self._new_process(host, member), self._node_disk(host)
-        process.fills_disk = lambda: self._disk_fault_s(host, "full", 0.1) > 0
+        process.fills_disk = lambda: not disk.storage and self._disk_fault_s(host, "full", 0.1) > 0
         process.stalls_disk_s = partial(self._disk_fault_s, host, "stalled", 1.0)
         config = msgspec.structs.replace(self.scenario.config, storage=disk.storage)
         return Life(process, config, self, is_restarted=host.run_id > 0, temp_dir=disk.temp_dir)

@@ -19,12 +19,13 @@ from typing import Any, Protocol
 
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, EnsembleMetadata, Stored
+from concoord_ray.disk.acceptor_state import DataIdentity, EnsembleMetadata, Stored
+from concoord_ray.disk.acceptor_storage import WATERMARK_FILE, DurableStorage
 from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
-from concoord_ray.disk.journal import JOURNAL_NAME, Journal, Limits, read_journal
-from concoord_ray.disk.journal import _write as real_write
+from concoord_ray.disk.journal import Journal, Limits, read_journal
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.disk.temp_storage import TempSnapshots, tail_of
+from concoord_ray.disk.vote_log import write_at as real_write
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.net.frames import Payload
@@ -122,7 +123,7 @@ class WatchedStorage(DurableStorage):
         super().append(records)
         process = Process.current
         for record in records:
-            if not isinstance(record, EnsembleMetadata):
+            if not isinstance(record, (DataIdentity, EnsembleMetadata)):
                 process.watch.became_durable(process.member, record)
 
     def die(self) -> None:
@@ -234,10 +235,11 @@ class WatchedJournal(Journal):
 
     def die(self) -> None:
         """End in the middle of the thread's write."""
-        job, file = self._job, self._file
-        if job is not None and not job.is_rewrite and file.is_open:
+        job, log = self._job, self._file.log
+        if job is not None and not job.begins_segment and log.is_open:
             frames = b"".join(job.pieces)
-            os.pwrite(file._descriptor, frames[: self._end % (len(frames) + 1)], self._written + file._shift)
+            offset = log._segments[-1].offset_of(self._written)
+            os.pwrite(log._descriptor, frames[: self._end % (len(frames) + 1)], offset)
         self.close()
 
 
@@ -571,7 +573,7 @@ class AcceptorFiles:
         """Whether the acceptor will restart with the same identity."""
         for directory in self._disk.members():
             with contextlib.suppress(ValueError):
-                if (directory / FILE_NAME).exists() or read_journal(directory / JOURNAL_NAME, tail_of(directory, "")):
+                if (directory / WATERMARK_FILE).exists() or read_journal(directory, tail_of(directory, "")):
                     return True
         return False
 

@@ -30,6 +30,7 @@ from unittest.mock import patch
 
 from concoord_ray.archive import upload_policy
 from concoord_ray.client import calls, gateway
+from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
@@ -468,7 +469,7 @@ _REPLACED: dict[Any, Any] = {
     sockets.bind: _bind,
 }
 
-#: Production's intervals that are too long for a simulated run, or too short for a simulated thread.
+#: Production's intervals and sizes that are too large for a simulated run, or too short for a simulated thread.
 _TIMES = (
     (upload_policy, "_INTERVAL_S", 0.15),
     (upload_policy, "_SNAPSHOT_INTERVAL_S", 0.2),
@@ -484,6 +485,9 @@ _TIMES = (
     (snapshot_transfer, "SNAPSHOT_RETRY_S", 0.3),
     (log_writer, "WRITE_INTERVAL_S", 0.3),
     (snapshot_transfer, "_TRIAL_INTERVAL_S", 0.1),
+    (acceptor_storage, "_GROWTH_BYTES", 2000),
+    (vote_log, "_COPIED_BYTES", 500),
+    (vote_log, "_ZEROS_BYTES", 500),
 )
 
 

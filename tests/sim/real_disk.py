@@ -6,7 +6,7 @@ moment, and then the bytes that it wrote are torn (``storage_faults``). A dead p
 closing the storage in this process would tidy up, so the files are put back to that.
 
 A power failure also takes back the watermark, which is written and mostly not synced. Of damage that comes on top of it
-the storage promises to notice one kind, a missing log; every other strikes after a death of the process alone.
+the storage promises to notice one kind, a missing last segment; every other strikes after a death of the process alone.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage, Watermark, read_watermark, set_aside
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.acceptor_storage import DurableStorage, Watermark, read_watermark, set_aside
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import (
     Accepted,
@@ -42,23 +42,18 @@ from tests.sim.disk import StoreProfile
 from tests.sim.host import Host
 from tests.sim.invariants import Broken, Watch
 from tests.sim.storage_faults import (
-    LOG,
     OPENING_STEPS,
-    PAGES_BYTES,
     CommitFailure,
-    FailingStatement,
     Image,
-    ProcessDeath,
+    Moment,
     Scale,
-    StorageFault,
+    Steps,
     appending_with,
     damaged,
     from_another_life,
-    mixed,
-    opening_with,
     read_image,
-    recording_commits,
-    torn_log,
+    segments_of,
+    watching,
     write_image,
 )
 
@@ -68,7 +63,7 @@ _PREFIX = "concoord-sim-"
 _ABANDONED_S = 4 * 3600.0
 _DIES_WHILE_OPENING = 0.15
 _STOPS_IN_ORDER = 0.5
-_LOSES_LOG = 0.1
+_LOSES_LOG = 0.2
 _IS_EXCHANGED = 0.2
 _POWER_FAILS = 0.4
 _REMEMBERS_OLD = 0.05
@@ -178,11 +173,9 @@ class RealJournal:
         self._unreleased = 0
         self._waiting: list[_Submission] = []
         self._under_way: list[_Submission] = []
-        #: The files' contents when a commit failed: later writes may be lost.
-        self._before_failure: Image | None = None
-        self._is_checkpoint_lost = self._has_failed = False
-        #: Pages that every commit adds to the count before the next checkpoint: else few runs would reach one.
-        self._haste_pages = self._rng.choice((0, 10, 100))
+        #: The files when a commit failed: what was not synced then may be lost.
+        self._at_failure: Moment | None = None
+        self._has_failed = False
 
     def submit(self, records: list[Record], release: Callable[[], None]) -> None:
         if not records and not self._unreleased:
@@ -195,8 +188,9 @@ class RealJournal:
     def die(self) -> tuple[Image, list[Record]]:
         """End with the process. Return the files' contents, and the records of the commit in progress."""
         records = self._records_under_way()
-        if self._before_failure is not None:
-            image = self._after_failure(self._before_failure)
+        if self._at_failure is not None:
+            is_lost = self._rng.random() < 0.7
+            image = self._at_failure.after_power_failure(self._rng) if is_lost else self._at_failure.files
         elif records:
             image = self._cut_short(records)
         else:
@@ -230,63 +224,43 @@ class RealJournal:
 
     def _append(self, records: Sequence[Record]) -> bool:
         """Append records, and return whether nothing went wrong."""
-        self.storage._database._log_pages += self._haste_pages
+        records = self._hastened(records, 0.05)
         failure = self._disk.draw_failure()
         if failure is None:
             with self._disk.scale.applied():
                 self.storage.append(records)
             return True
-        before = read_image(self._directory)
-        try:
-            with self._disk.scale.applied(), appending_with(self.storage, failure, self._directory, self._rng) as fault:
+        with self._disk.scale.applied(), appending_with(failure, self._directory, self._rng) as steps:
+            try:
                 self.storage.append(records)
-        except StorageFailed:
-            self._before_failure = before
+            except StorageFailed:
+                self._has_failed = True
+        if self._has_failed:
+            self._at_failure = steps.now()
             self._disk.count("failed commits")
             self._host.trace.log(self._host.name, f"disk: {failure.value}")
-        else:
-            if (
-                fault.struck and failure is CommitFailure.SYNC
-            ):  # The append was tried again, and that sync had nothing left to write.
-                self._before_failure = before
-            return True
-        self._has_failed = True
-        self._is_checkpoint_lost = failure is CommitFailure.CHECKPOINT
-        return False
+        return not self._has_failed
+
+    def _hastened(self, records: Sequence[Record], probability: float) -> Sequence[Record]:
+        """Perhaps add a truncation that drops nothing, but may begin a segment. Else few commits would."""
+        return [*records, Truncated(0, 0)] if self._rng.random() < probability else records
 
     def _release(self, group: Sequence[_Submission]) -> None:
         for submission in group:
             submission.release()
             self._unreleased -= 1
 
-    def _after_failure(self, before: Image) -> Image:
-        after = read_image(self._directory)
-        if self._is_checkpoint_lost:
-            after[FILE_NAME] = mixed(before[FILE_NAME], after[FILE_NAME], self._rng)
-        elif self._rng.random() < 0.7:
-            after[LOG] = torn_log(before[LOG], after[LOG], self._rng)
-        return after
-
     def _cut_short(self, records: Sequence[Record]) -> Image:
-        """Cut an append short at any byte, since the process dies during it. Return the files' contents."""
-        how = self._rng.choice(("not begun", "torn", "torn", "written", "told", "checkpoint torn"))
-        self._host.trace.log(self._host.name, f"disk: a commit is {how}")
-        self._disk.count(f"commits cut short: {how}")
-        if how == "not begun":
-            return read_image(self._directory)
-        self.storage._database._log_pages = 1_000_000 if how == "checkpoint torn" else -1_000_000
-        with self._disk.scale.applied(), recording_commits(self.storage, self._directory) as recorder:
-            self.storage.append(records)
-        image = read_image(self._directory)
-        if how == "torn":
-            at = self._rng.randrange(1, len(recorder.images))
-            before, image = recorder.images[at - 1], recorder.images[at]
-            image[LOG] = torn_log(before[LOG], image[LOG], self._rng)
-        elif how == "written":
-            image = recorder.images[-1]
-        elif how == "checkpoint torn":
-            image[FILE_NAME] = mixed(recorder.images[-1][FILE_NAME], image[FILE_NAME], self._rng)
-        return image
+        """Cut an append short at any step, since the process dies during it. Return the files' contents."""
+        with self._disk.scale.applied(), watching(Steps(self._directory)) as steps:
+            self.storage.append(self._hastened(records, 0.6))
+        moment = self._rng.choice([*steps.moments, steps.now()])
+        how = self._rng.choice(("by a power failure", "by a power failure", "by a kill"))
+        self._host.trace.log(self._host.name, f"disk: a commit is cut short {how}")
+        self._disk.count(f"commits cut short {how}")
+        if segments_of(moment.files) != segments_of(moment.listed) or any(".tmp" in name for name in moment.files):
+            self._disk.count("changes of segment cut short")
+        return moment.files if how == "by a kill" else moment.after_power_failure(self._rng)
 
 
 def new_directory() -> Path:
@@ -314,7 +288,7 @@ class RealDisk:
         self._profile = profile
         self._rng = host.scheduler.stream(f"disk/{host.name}")
         self._directory = root / host.name
-        self.scale = Scale(self._rng.choice(PAGES_BYTES), self._rng.choice((0, 4, 256)))
+        self.scale = Scale.draw(self._rng)
         self._journal: RealJournal | None = None
         #: The owner of the data, and their contents after the last append that ended.
         self._member: Member | None = None
@@ -328,7 +302,7 @@ class RealDisk:
         self._past: deque[Image] = deque(maxlen=4)
         #: The watermark before a power failure made it older.
         self._last_watermark = b""
-        self._synced_commit = 0
+        self._synced_position = 0
         host.on_crash(self._crashed)
 
     @property
@@ -338,8 +312,7 @@ class RealDisk:
     def open(self, fresh: Member, broken: Callable[[], None]) -> RealJournal:
         if self._rng.random() < _DIES_WHILE_OPENING:
             self._die_while_opening(fresh)
-        with opening_with(StorageFault()):
-            storage, refusal = self._open_as_role(fresh)
+        storage, refusal = self._open_as_role(fresh)
         try:
             records = storage.load()
             me = Member(Role.ACCEPTOR, fresh.index, storage.incarnation)
@@ -363,19 +336,20 @@ class RealDisk:
         if self._member is None:
             return
         if self._rng.random() < _LOSES_LOG:
-            (self._directory / LOG).unlink(missing_ok=True)
-            self._damage = "the log is gone, after whatever else has happened"
+            for name in segments_of(read_image(self._directory))[-1:]:
+                (self._directory / name).unlink()
+            self._damage = "the last segment is gone, after whatever else has happened"
         elif self._past and self._rng.random() < _IS_EXCHANGED:
             write_image(self._directory, from_another_life(read_image(self._directory), self._rng.choice(self._past)))
-            self._damage = "the database is of another life"
-            self.count("databases of another life")
+            self._damage = "the log is of another life"
+            self.count("logs of another life")
         else:
             self._decay(self._member)
         self._host.trace.log(self._host.name, f"disk damaged: {self._damage}")
 
     def _decay(self, member: Member) -> None:
         (self._directory / WATERMARK).write_bytes(self._last_watermark)
-        if self._rng.random() < _STOPS_IN_ORDER:  # The log is empty then, and all depends on the database.
+        if self._rng.random() < _STOPS_IN_ORDER:
             try:
                 self._opened(member).close()
             except StorageCorrupt as error:
@@ -420,14 +394,14 @@ class RealDisk:
 
         def synced() -> None:
             sync()
-            self._synced_commit = self._acknowledged()
+            self._synced_position = self._acknowledged()
 
-        self._synced_commit = self._acknowledged()
+        self._synced_position = self._acknowledged()
         storage._watermark.sync = synced  # type: ignore[method-assign]
 
     def _acknowledged(self) -> int:
         mark = read_watermark(self._directory)
-        return 0 if mark is None else mark.commit
+        return 0 if mark is None else mark.position
 
     def _forget(self) -> None:
         self._past.extend(list(self._old)[-1:])
@@ -451,22 +425,21 @@ class RealDisk:
 
     def _die_while_opening(self, fresh: Member) -> None:
         """Simulate an earlier start that did not finish: its process died, or the disk failed."""
-        step = self._rng.randint(1, OPENING_STEPS)
         does_die = self._rng.random() < 0.5
-        fault = ProcessDeath(self._directory, step) if does_die else FailingStatement(step, "disk I/O error")
+        steps = Steps(self._directory, 0 if does_die else self._rng.randint(1, OPENING_STEPS))
         try:
-            with opening_with(fault):
+            with watching(steps):
                 self._opened(fresh).close()
         except StorageFailed:
-            if not fault.struck:
+            if not steps.has_failed:
                 raise
         except StorageCorrupt as error:
             if not self._damage:
                 UndamagedDiskIsAccepted().refused(self._member, str(error))
             return
-        if isinstance(fault, ProcessDeath) and fault.image is not None:
-            write_image(self._directory, fault.image)
-        if fault.struck or does_die:
+        if does_die:
+            write_image(self._directory, self._rng.choice(steps.moments).files)
+        if steps.has_failed or does_die:
             self.count("openings cut short")
 
     def _check(self, me: Member, records: Sequence[Record], refusal: str) -> None:
@@ -490,19 +463,21 @@ class RealDisk:
     def _crashed(self) -> None:
         if self._journal is None:
             return
-        synced_commit = self._synced_commit  # Closing the files here syncs them, too.
+        synced_position = self._synced_position  # Closing the files here syncs them, too.
         image, self._under_way = self._journal.die()
         self._journal = None
         write_image(self._directory, image)
         self._old.append(image)
+        if len(segments_of(image)) > 1:
+            self.count("deaths with several segments")
         self._last_watermark = image[WATERMARK]
         if self._rng.random() < _POWER_FAILS:
-            self._take_watermark_back(synced_commit)
+            self._take_watermark_back(synced_position)
 
-    def _take_watermark_back(self, synced_commit: int) -> None:
+    def _take_watermark_back(self, synced_position: int) -> None:
         """Set the watermark back to any number since its last sync."""
         last = read_watermark(self._directory)
         assert last is not None
         mark = Watermark(self._directory, last.identity)
-        mark.raise_to(self._rng.randint(synced_commit, last.commit))
+        mark.raise_to(self._rng.randint(synced_position, last.position))
         mark.close()

@@ -1,13 +1,13 @@
-"""Faults of the storage under test: damaged files, and statements and syncs that fail.
+"""Faults of the storage under test: damaged files, power failures, and writes and syncs that fail.
 
 **Damage.** A disk writes sectors, each as a whole, in any order until the next sync. So of two states with no sync in
 between, a power failure may leave any mixture of sectors; and in a sector that was being written, anything. One kind of
 damage is left out, since nothing inside of a directory could show it: that **all** of it is as it was some time ago. An
-old watermark is therefore put back by itself or not at all, since with an older database or a shorter log it says that
-they are as they should be; and every old copy is of the present life of the data, except in ``from_another_life``.
+old watermark is therefore put back by itself or not at all, since with a shorter log it says that the log is as it
+should be; and every old copy is of the present life of the data, except in ``from_another_life``.
 
-**Errors.** Every statement of a database that is opened by ``opening_with`` passes through here, so that it can fail,
-or be done and fail all the same, as a sync does whose data may or may not be on the medium.
+**Errors.** Within ``watching``, every write and sync of the storage passes through here. It can fail, and what a power
+failure would leave at that moment is recorded.
 """
 
 from __future__ import annotations
@@ -18,38 +18,34 @@ import random
 import re
 import resource
 import shutil
-import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from unittest.mock import patch
 
-from concoord_ray.disk import acceptor_storage, sqlite_table
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DurableStorage
+from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
 from concoord_ray.disk.files import LOCK_NAME
-from concoord_ray.disk.sqlite_table import log_of
+from concoord_ray.disk.vote_log import SEGMENT_PREFIX, write_at
 
-_connect = sqlite3.connect
-_fsync = os.fsync
-#: More statements than opening a storage takes.
-OPENING_STEPS = 80
-#: A commit adds about so many bytes to the log.
-_ADDED_BYTES = 5 * 4120
+#: More steps than opening a storage takes.
+OPENING_STEPS = 30
 
-LOG = log_of(Path(FILE_NAME)).name
 #: The content of every file, by name.
 Image = dict[str, bytes]
 
-#: Page sizes of the databases: with small pages, little data has as much structure as much data in large ones.
-PAGES_BYTES = (512, 4096)
-
 _SECTOR_BYTES = 512
-_DATABASE_HEADER_BYTES = 100
-#: SQLite syncs the header of a log that begins anew before it writes anything behind it.
-_LOG_HEADER_BYTES = 32
+#: The sizes of the parts that damage strikes. The files of a simulation are small.
+_PAGES_BYTES = (64, 512)
+#: The first frame of a head has about this size.
+_START_BYTES = 40
+
+
+def segments_of(image: Image) -> list[str]:
+    """Return the names of the segments, the oldest first."""
+    return sorted(name for name in image if name.startswith(SEGMENT_PREFIX) and "." not in name)
 
 
 def read_image(directory: Path) -> Image:
@@ -67,13 +63,11 @@ def write_image(directory: Path, image: Image) -> None:
 
 
 def torn_log(before: bytes, after: bytes, rng: random.Random) -> bytes:
-    """Return a log after a power failure during the write that turns ``before`` into ``after``."""
+    """Return a file after a power failure during the write that turns ``before`` into ``after``."""
     both = enumerate(zip(before, after, strict=False))
     first = next((at for at, (old, new) in both if old != new), min(len(before), len(after)))
-    if first < _LOG_HEADER_BYTES:
-        first, before = _LOG_HEADER_BYTES, after[:_LOG_HEADER_BYTES] + before[_LOG_HEADER_BYTES:]
-    if before == after:
-        return after
+    if first == len(after):
+        return rng.choice((before, after))
     end = rng.randint(first, len(after))
     how = rng.choice(("cut", "mixed", "flipped", "zeroed"))
     if how == "cut":
@@ -110,7 +104,7 @@ def damaged(image: Image, old: Sequence[Image], rng: random.Random) -> tuple[Ima
         return image, "an old watermark"
     for _ in range(rng.choice((1, 1, 1, 2, 3))):
         # The lock file's content has no effect. Its size depends on the process id, and must not change the trace.
-        name = rng.choice([each for each in image if each in (FILE_NAME, LOG)] * 3 + [WATERMARK, LOCK_NAME])
+        name = rng.choice(segments_of(image) * 3 + [WATERMARK, LOCK_NAME])
         how = rng.choice(_WAYS)
         content = how(image.get(name, b""), name, old, rng)
         if content is None:
@@ -124,9 +118,9 @@ def damaged(image: Image, old: Sequence[Image], rng: random.Random) -> tuple[Ima
 
 
 def from_another_life(image: Image, past: Image) -> Image:
-    """Return a directory whose database and log were replaced by copies from an earlier life of the data."""
-    kept = {name: content for name, content in image.items() if name not in (FILE_NAME, LOG)}
-    return {**kept, **{name: past[name] for name in (FILE_NAME, LOG) if name in past}}
+    """Return a directory whose segments were replaced by copies from an earlier life of the data."""
+    kept = {name: content for name, content in image.items() if name not in segments_of(image)}
+    return kept | {name: past[name] for name in segments_of(past)}
 
 
 def _flipped(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
@@ -134,7 +128,7 @@ def _flipped(content: bytes, name: str, old: Sequence[Image], rng: random.Random
 
 
 def _header_flipped(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
-    return flipped(content[:_DATABASE_HEADER_BYTES], rng) + content[_DATABASE_HEADER_BYTES:] if content else b"\0"
+    return flipped(content[:_START_BYTES], rng) + content[_START_BYTES:] if content else b"\0"
 
 
 def _cut(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
@@ -146,7 +140,7 @@ def _gone(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -
 
 
 def _grown(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
-    return content + rng.randbytes(rng.choice((1, 100, *PAGES_BYTES, 10_000)))
+    return content + rng.randbytes(rng.choice((1, 100, *_PAGES_BYTES, 10_000)))
 
 
 def _page_zeroed(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
@@ -155,8 +149,8 @@ def _page_zeroed(content: bytes, name: str, old: Sequence[Image], rng: random.Ra
 
 
 def _write_lost(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
-    """Undo the change of one page, if any has changed. In a log, these pages do not match the frames."""
-    size, before = rng.choice(PAGES_BYTES), _before(content, name, old, rng)
+    """Undo the change of one page, if any has changed."""
+    size, before = rng.choice(_PAGES_BYTES), _before(content, name, old, rng)
     pages = [slice(at, at + size) for at in range(0, min(len(before), len(content)), size)]
     changed = [page for page in pages if before[page] != content[page]]
     if not changed:
@@ -174,20 +168,8 @@ def _value_flipped(content: bytes, name: str, old: Sequence[Image], rng: random.
     return content[:at] + flipped(content[at : at + 20], rng) + content[at + 20 :]
 
 
-def _free_pages_flipped(content: bytes, name: str, old: Sequence[Image], rng: random.Random) -> bytes:
-    """Damage a database's list of free pages, which is not read before the next write."""
-    if name != FILE_NAME or len(content) < _DATABASE_HEADER_BYTES:
-        return content
-    page_bytes, page = int.from_bytes(content[16:18], "big"), int.from_bytes(content[32:36], "big")
-    at = (page - 1) * page_bytes
-    part = (
-        slice(at, at + 16) if 0 < at < len(content) - 16 else slice(32, 40)
-    )  # Without free pages: the header's field for them.
-    return content[: part.start] + flipped(content[part], rng) + content[part.stop :]
-
-
 def _some_page(content: bytes, rng: random.Random) -> slice:
-    size = rng.choice(PAGES_BYTES)
+    size = rng.choice(_PAGES_BYTES)
     at = int(rng.random() * len(content)) // size * size
     return slice(at, at + size)
 
@@ -203,134 +185,115 @@ def _before(content: bytes, name: str, old: Sequence[Image], rng: random.Random)
 
 
 _WAYS: tuple[Callable[[bytes, str, Sequence[Image], random.Random], bytes | None], ...] = (
-    _flipped, _header_flipped, _value_flipped, _free_pages_flipped, _cut, _gone, _grown, _page_zeroed, _write_lost,
+    _flipped, _header_flipped, _value_flipped, _cut, _gone, _grown, _page_zeroed, _write_lost,
     _write_lost, _old,
 )  # fmt: skip
 
 
-class StorageFault:
-    """No fault; the base class of all faults."""
+class Moment(NamedTuple):
+    """A directory at one moment, and what is durable of it."""
 
-    #: Whether the fault has struck.
-    struck = False
+    files: Image
+    #: What each of these files had at its last sync.
+    synced: Image
+    #: The files that the directory had at its own last sync.
+    listed: Image
 
-    def before(self, statement: str) -> None:
-        """Called before each statement, and before each sync of the package's own files."""
+    def after_power_failure(self, rng: random.Random) -> Image:
+        """Return what may be left. The watermark is never torn, and ``real_disk`` takes it back."""
+        left = dict(self.files)
+        for name in segments_of(self.files):
+            left[name] = torn_log(self.synced[name], self.files[name], rng)
+            if name not in self.listed and rng.random() < 0.5:
+                del left[name]
+        for name in segments_of(self.listed):
+            if name not in self.files and rng.random() < 0.5:
+                left[name] = self.listed[name]
+        return left
 
-    def after(self, statement: str, is_committed: bool) -> None:
-        """Called after each successful statement. ``is_committed`` says whether it committed writes."""
 
+class Steps:
+    """The writes and syncs of a storage. The one with the number ``failing`` fails, counted from 1."""
 
-class ProcessDeath(StorageFault):
-    """The process dies before a step, and leaves the files in ``image``."""
-
-    def __init__(self, directory: Path, step: int) -> None:
+    def __init__(self, directory: Path, failing: int = 0, kinds: tuple[str, ...] = ("write", "sync")) -> None:
+        #: The moment before each step.
+        self.moments: list[Moment] = []
+        self.has_failed = False
         self._directory = directory
-        self._steps_left = step
-        self.image: Image | None = None
+        self._steps_left = failing
+        self._kinds = kinds
+        self._listed = read_image(directory)
+        #: By inode, since a file keeps what was synced when it is renamed.
+        self._synced = {self._inode(name): content for name, content in self._listed.items()}
 
-    def before(self, statement: str) -> None:
+    def now(self) -> Moment:
+        """Return the present moment."""
+        files = read_image(self._directory)
+        return Moment(files, {name: self._synced.get(self._inode(name), b"") for name in files}, self._listed)
+
+    def write(self, descriptor: int, offset: int, pieces: Iterable[bytes | memoryview]) -> int:
+        """Write, or write a part and fail."""
+        data = b"".join(pieces)
+        if self._fails("write"):
+            write_at(descriptor, offset, [data[: len(data) // 2]])
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return write_at(descriptor, offset, [data])
+
+    def sync(self, descriptor: int) -> None:
+        """Count a file, or the names in the directory, as durable; or fail."""
+        if self._fails("sync"):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        inode = os.fstat(descriptor).st_ino
+        files = self.moments[-1].files
+        if self._directory.exists() and inode == self._directory.stat().st_ino:
+            self._listed = files
+        for name, content in files.items():
+            if self._inode(name) == inode:
+                self._synced[inode] = content
+
+    def _fails(self, kind: str) -> bool:
+        self.moments.append(self.now())
+        if kind not in self._kinds:
+            return False
         self._steps_left -= 1
-        if self._steps_left == 0:
-            self.image = read_image(self._directory)
+        self.has_failed |= self._steps_left == 0
+        return self._steps_left == 0
+
+    def _inode(self, name: str) -> int:
+        return (self._directory / name).stat().st_ino
 
 
-class FailingStatement(StorageFault):
-    """A step fails without any effect."""
-
-    def __init__(self, step: int, reason: str, statement: str = "") -> None:
-        self._steps_left = step
-        self._reason = reason
-        self._statement = statement
-
-    def before(self, statement: str) -> None:
-        if statement.startswith(self._statement):
-            self._steps_left -= 1
-            if self._steps_left == 0:
-                self.struck = True
-                raise sqlite3.OperationalError(self._reason)
-
-
-class FailedSync(StorageFault):
-    """A commit is written, but its sync fails. The next sync has nothing to write, and succeeds."""
-
-    def after(self, statement: str, is_committed: bool) -> None:
-        if is_committed and not self.struck:
-            self.struck = True
-            raise sqlite3.OperationalError("disk I/O error")
-
-
-class Recorder(StorageFault):
-    """No fault: keeps a copy of the files after every commit."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self.images = [read_image(directory)]
-
-    def after(self, statement: str, is_committed: bool) -> None:
-        if is_committed:
-            self.images.append(read_image(self._directory))
-
-
-class _Connection(sqlite3.Connection):
-    fault = StorageFault()
-
-    def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
-        self.fault.before(sql)
-        cursor = super().execute(sql, parameters)
-        writes = sql.startswith(("INSERT", "COMMIT"))
-        self.fault.after(sql, writes and not self.in_transaction)
-        return cursor
+@contextmanager
+def watching(steps: Steps) -> Iterator[Steps]:
+    """Let all storage take its steps through ``steps`` within the block."""
+    with (
+        patch.object(vote_log, "write_at", steps.write),
+        patch.object(vote_log, "sync_data", lambda descriptor: os.fsync(descriptor)),  # noqa: PLW0108  # The next.
+        patch.object(os, "fsync", steps.sync),
+    ):
+        yield steps
 
 
 class Scale(NamedTuple):
     """Sizes of a storage's units: with small ones, a short run covers as much as a long one."""
 
-    page_bytes: int
-    #: Least number of dropped rows that a commit frees.
-    purged_rows: int
+    growth_bytes: int
+    copied_bytes: int
+    zeros_bytes: int
+
+    @classmethod
+    def draw(cls, rng: random.Random) -> Scale:
+        """Return random sizes."""
+        return cls(rng.choice((0, 0, 2000)), rng.choice((0, 0, 300, 1 << 20)), rng.choice((1, 700)))
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Apply the sizes to all storage within the block."""
-        form = (("page_size", self.page_bytes, self.page_bytes), *sqlite_table._FIXED_SETTINGS[1:])
         with (
-            patch.multiple(sqlite_table, _PAGE_BYTES=self.page_bytes, _FIXED_SETTINGS=form),
-            patch.object(acceptor_storage, "_PURGED_ROWS", self.purged_rows),
+            patch.multiple(vote_log, _COPIED_BYTES=self.copied_bytes, _ZEROS_BYTES=self.zeros_bytes),
+            patch.object(acceptor_storage, "_GROWTH_BYTES", self.growth_bytes),
         ):
             yield
-
-
-@contextmanager
-def opening_with(fault: StorageFault) -> Iterator[None]:
-    """Apply a fault to every storage that is opened within the block."""
-
-    def connect(*arguments: Any, **more: Any) -> sqlite3.Connection:
-        connection: _Connection = _connect(*arguments, factory=_Connection, **more)
-        connection.fault = fault
-        return connection
-
-    def fsync(descriptor: int) -> None:
-        try:
-            fault.before("fsync")
-        except sqlite3.OperationalError as error:
-            raise OSError(errno.EIO, os.strerror(errno.EIO)) from error
-        _fsync(descriptor)
-
-    with patch.object(sqlite3, "connect", connect), patch.object(os, "fsync", fsync):
-        yield
-
-
-@contextmanager
-def recording_commits(storage: DurableStorage, directory: Path) -> Iterator[Recorder]:
-    """Record the files after each commit of an open storage."""
-    connection = storage._database._connection
-    assert isinstance(connection, _Connection)
-    recorder = connection.fault = Recorder(directory)
-    try:
-        yield recorder
-    finally:
-        connection.fault = StorageFault()
 
 
 class CommitFailure(Enum):
@@ -340,38 +303,21 @@ class CommitFailure(Enum):
     #: By the kernel's own limit, in the middle of a write.
     TOO_LARGE = "the file may not grow"
     SYNC = "the sync fails"
-    CHECKPOINT = "the log cannot be moved into the database"
 
 
 @contextmanager
-def appending_with(
-    storage: DurableStorage, failure: CommitFailure, directory: Path, rng: random.Random
-) -> Iterator[StorageFault]:
+def appending_with(failure: CommitFailure, directory: Path, rng: random.Random) -> Iterator[Steps]:
     """Apply a fault to the appends of an open storage. It does not strike every time."""
-    rows = storage._database
-    connection = rows._connection
-    assert isinstance(connection, _Connection)
-    fault = StorageFault()
-    rows._log_pages = -1_000_000  # No checkpoint, unless the checkpoint is what fails.
-    if failure is CommitFailure.FULL:
-        fault = FailingStatement(
-            rng.choice((1, 1, 2, 3, 4, 6)), rng.choice(("database or disk is full", "disk I/O error"))
-        )
-    elif failure is CommitFailure.SYNC:
-        fault = FailedSync()
-    elif failure is CommitFailure.CHECKPOINT:
-        rows._log_pages = 1_000_000
-        fault = FailingStatement(1, "disk I/O error", "PRAGMA wal_checkpoint")
-    connection.fault = fault
-    limit_bytes = (directory / LOG).stat().st_size + rng.randrange(_ADDED_BYTES)
-    try:
-        if failure is CommitFailure.TOO_LARGE:
-            with _files_of_at_most(limit_bytes):
-                yield fault
-        else:
-            yield fault
-    finally:
-        connection.fault = StorageFault()
+    if failure is CommitFailure.TOO_LARGE:
+        steps = Steps(directory)
+        image = read_image(directory)
+        limit_bytes = len(image[segments_of(image)[-1]].rstrip(b"\0")) + rng.randrange(200)
+        with watching(steps), _files_of_at_most(limit_bytes):
+            yield steps
+    else:
+        kind = "write" if failure is CommitFailure.FULL else "sync"
+        with watching(Steps(directory, rng.choice((1, 1, 1, 2, 3)), (kind,))) as steps:
+            yield steps
 
 
 @contextmanager

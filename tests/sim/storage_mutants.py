@@ -1,21 +1,16 @@
-"""Mistakes in the storage, and in its use by an acceptor, each made on purpose; see ``mutants``.
-
-A missing sync by SQLite cannot be found here, since all that it writes counts as durable: ``tests/disk`` checks its
-settings.
-"""
+"""Mistakes in the storage, and in its use by an acceptor, each made on purpose; see ``mutants``."""
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
-from msgspec.structs import replace
-
-from concoord_ray.disk import acceptor_storage, sqlite_table
-from concoord_ray.disk.acceptor_storage import DurableStorage, Totals, WatermarkRecord, read_watermark
-from concoord_ray.disk.sqlite_table import Database, Row
+from concoord_ray.disk import acceptor_storage, vote_log
+from concoord_ray.disk.acceptor_state import AcceptorState, Stored
+from concoord_ray.disk.acceptor_storage import DurableStorage, WatermarkRecord, read_watermark
+from concoord_ray.disk.vote_log import SegmentFile, VoteLog
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
 from tests.sim.mutants import mutant
@@ -23,41 +18,42 @@ from tests.sim.real_disk import RealDisk, RealJournal
 from tests.sim.scenario import Kind
 
 
-@mutant(acceptor_storage, "from_row", Kind.STORAGE, "ServedAsWritten ChosenByMajority OneValuePerSlot", seeds=300)
-def _unchecked(original: Any, row: Row) -> Any:
-    """Row checksums are not checked."""
-    is_content = isinstance(row.content, bytes)
-    return original(replace(row, checksum=acceptor_storage._checksum(row.content)) if is_content else row)
-
-
-@mutant(Totals, "__ne__", Kind.STORAGE, "ServedAsWritten", seeds=800, first_seed=540)
-def _ignores_the_totals(self: Totals, other: Any) -> bool:
-    """The totals of the rows are not checked."""
-    return False
+@mutant(vote_log, "crc32", Kind.STORAGE, "ServedAsWritten ChosenByMajority OneValuePerSlot", seeds=300)
+def _unchecked(_: Any) -> int:
+    """Frames have no checksums."""
+    return 0
 
 
 @mutant(acceptor_storage, "read_watermark", Kind.STORAGE, "ServedAsWritten", seeds=100)
 def _no_watermark(directory: Path) -> WatermarkRecord | None:
     """The watermark is not checked."""
     mark = read_watermark(directory)
-    return mark and mark._replace(commit=1)
+    return mark and mark._replace(position=min(mark.position, 1))
 
 
-@mutant(acceptor_storage, "_check_mark", Kind.STORAGE, "ServedAsWritten", seeds=100)
-def _whosever(original: Any, path: Any, identity: Any, commit: Any, mark: Any) -> Any:
+@mutant(acceptor_storage, "_check_mark", Kind.STORAGE, "ServedAsWritten", seeds=300)
+def _whosever(original: Any, path: Any, identity: Any, end: Any, mark: Any) -> Any:
     """The watermark's identity is not checked."""
-    return original(path, identity and mark.identity, commit, mark)
+    return original(path, identity and mark.identity, end, mark)
 
 
-@mutant(Database, "checkpoint_if_due", Kind.STORAGE, "ServedAsWritten", seeds=1000, weekly=False)
-def _says_nothing(original: Any, self: Database) -> Any:
+@mutant(DurableStorage, "append", Kind.STORAGE, "ServedAsWritten", seeds=1000)
+def _says_nothing(original: Any, self: DurableStorage, records: Sequence[Record]) -> None:
     """The watermark is synced only when the storage is opened."""
-    return bool(original(self)) and False
+    original(self, records)
+    self._is_segment_new = False
 
 
-@mutant(sqlite_table, "_check", Kind.STORAGE, "ServedAsWritten StorageFailed DatabaseError", seeds=600, first_seed=100)
-def _skips_the_check(path: Any, connection: Any) -> None:
-    """SQLite's integrity check is skipped."""
+@mutant(VoteLog, "append", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=100, weekly=False)
+def _does_not_sync(original: Any, self: VoteLog, *arguments: Any) -> None:
+    """A commit is not synced."""
+    with patch.object(vote_log, "sync_data", lambda _: None):
+        original(self, *arguments)
+
+
+@mutant(vote_log, "sync_directory", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=1000)
+def _deletes_too_soon(_: Path) -> None:
+    """Old segments are deleted before the name of the new one is durable."""
 
 
 @mutant(RealJournal, "submit", Kind.STORAGE, "AnswersAreDurable", seeds=5)
@@ -77,67 +73,37 @@ def _stays_who_it_was(original: Any, self: RealDisk, fresh: Any) -> Any:
 
 
 @mutant(DurableStorage, "append", Kind.STORAGE, "ServedAsWritten UndamagedDiskIsAccepted", seeds=100)
-def _tries_again(original: Any, self: DurableStorage, records: Sequence[Record]) -> None:
-    """A failed commit is retried."""
-    account = copy.deepcopy(self._account)
-    try:
-        original(self, records)
-    except StorageFailed:
-        self._failure, self._account = None, account
-        self._database._connection.rollback()
-        original(self, records)
-
-
-@mutant(DurableStorage, "append", Kind.STORAGE, "ServedAsWritten UndamagedDiskIsAccepted", seeds=100)
 def _goes_on(original: Any, self: DurableStorage, records: Sequence[Record]) -> None:
     """A failed commit is acknowledged."""
-    # Acknowledge records that were not written, as if the error had passed.
     try:
         original(self, records)
     except StorageFailed:
         self._failure = None
-        self._database._connection.rollback()
 
 
-@mutant(Database, "write", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=50)
-def _totals_later(original: Any, self: Database, several: Sequence[Row]) -> None:
-    """The totals are committed after their rows."""
-    if len(several) > 1:
-        original(self, several[:-1])
-    original(self, several[-1:])
-
-
-@mutant(DurableStorage, "_append", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=50)
+@mutant(DurableStorage, "append", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=50)
 def _says_so_first(original: Any, self: DurableStorage, records: Sequence[Record]) -> None:
     """The watermark is raised before the commit."""
-    self._watermark.raise_to(self._account.commit + 1)
+    self._watermark.raise_to(self._end + 1)
     original(self, records)
 
 
-@mutant(acceptor_storage, "_served_mark", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=50)
-def _serves_an_unfinished_creation(path: Any) -> Any:
+@mutant(acceptor_storage, "_served_mark", Kind.STORAGE, "UndamagedDiskIsAccepted", seeds=100)
+def _serves_an_unfinished_creation(directory: Path) -> Any:
     """An unfinished creation counts as data."""
-    return read_watermark(path.parent)
+    return read_watermark(directory)
 
 
-@mutant(DurableStorage, "_stage", Kind.STORAGE, "ServedAsWritten", seeds=300)
-def _without_promise(original: Any, self: DurableStorage, record: Record, staged: Any) -> None:
-    """An acceptance does not persist its promise."""
-    promised = self._account.promised
+@mutant(AcceptorState, "add", Kind.STORAGE, "ServedAsWritten", seeds=300)
+def _without_promise(original: Any, self: AcceptorState, record: Stored) -> None:
+    """A vote does not count as a promise."""
+    promised = dict(self.promised)
+    original(self, record)
     if isinstance(record, Accepted):
-        self._account.promised = {record.epoch: record.pvalue.ballot}
-    original(self, record, staged)
-    if isinstance(record, Accepted):
-        self._account.promised = promised
+        self.promised = promised
 
 
-@mutant(acceptor_storage._Account, "is_dropped", Kind.STORAGE, "ServedAsWritten", seeds=200, weekly=False)
-def _serves_truncated_rows(*_: Any) -> bool:
-    """Truncated rows are served until they are deleted."""
-    return False
-
-
-@mutant(Database, "delete", Kind.STORAGE, "ServedAsWritten UndamagedDiskIsAccepted", seeds=200)
-def _one_more(original: Any, self: Database, kind: Any, through: Any, count: Any) -> Any:
-    """Truncation deletes one row too many."""
-    return original(self, kind, (through[0] + 1, through[1]), count)
+@mutant(SegmentFile, "needs_earlier", Kind.STORAGE, "ServedAsWritten", seeds=200, weekly=False)
+def _one_more(self: SegmentFile, truncated_below: int) -> bool:
+    """A segment is deleted while its last vote is not truncated yet."""
+    return self.start.earlier_slot > truncated_below

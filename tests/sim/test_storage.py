@@ -12,34 +12,33 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import FILE_NAME, DataIdentity, DurableStorage, Watermark
+from concoord_ray.disk import vote_log
+from concoord_ray.disk.acceptor_state import DataIdentity
 from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.acceptor_storage import DurableStorage, Watermark
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Promised, Record, Role, Truncated
-from tests.disk.pieces import HIGH, START, VIEW, accepted, opened, records
+from tests.disk.pieces import HIGH, START, VIEW, accepted, last_segment, opened, records
 from tests.sim.invariants import Broken
 from tests.sim.real_disk import ServedAsWritten, Written, new_directory
 from tests.sim.run import run, run_many
 from tests.sim.scenario import Kind
 from tests.sim.storage_faults import (
-    LOG,
     OPENING_STEPS,
     CommitFailure,
-    FailingStatement,
     Image,
-    ProcessDeath,
-    StorageFault,
+    Scale,
+    Steps,
     appending_with,
     damaged,
     flipped,
     mixed,
-    opening_with,
     read_image,
-    recording_commits,
-    torn_log,
+    watching,
     write_image,
 )
 from tests.sim.test_seeds import JOBS, SEEDS, counts_of_sound_runs
@@ -49,11 +48,12 @@ from tests.support.seeds import PATIENCE_S, SEED
 SEEN = {
     "disk: damage found": 40,
     "disk: damage without effect": 25,
-    "disk: databases of another life": 5,
+    "disk: logs of another life": 5,
     "disk: commits in flight that survived": 50,
     "disk: commits in flight that vanished": 40,
-    "disk: commits cut short: torn": 10,
-    "disk: commits cut short: checkpoint torn": 5,
+    "disk: commits cut short by a power failure": 30,
+    "disk: changes of segment cut short": 5,
+    "disk: deaths with several segments": 10,
     "disk: failed commits": 50,
     "disk: openings cut short": 50,
     "truncations": 50,
@@ -74,7 +74,7 @@ def test_consensus_on_real_files_keeps_all_invariants() -> None:
 
 @pytest.mark.slow
 def test_a_storage_seed_gives_the_same_trace_in_every_process() -> None:
-    """Also what SQLite draws by chance, and where the files are, leaves no trace."""
+    """Where the files are, and the names of temporary ones, leave no trace."""
     seeds = range(4)
     here = [(outcome.trace_hash, outcome.counts) for outcome in (run(seed, Kind.STORAGE) for seed in seeds)]
     elsewhere = [(outcome.trace_hash, outcome.counts) for outcome in run_many(seeds, Kind.STORAGE, JOBS)]
@@ -102,11 +102,6 @@ def data() -> Iterator[Path]:
     shutil.rmtree(root)
 
 
-def opened_in(fault: StorageFault, directory: Path) -> DurableStorage:
-    with opening_with(fault):
-        return DurableStorage(directory, ensemble="e", role=Role.ACCEPTOR, index=0, incarnation=1)
-
-
 @pytest.fixture(params=["data", "nothing", "half created", "half created, with all but the word for it"])
 def before(data: Path, request: pytest.FixtureRequest) -> Image:
     """The files that an opening finds."""
@@ -118,7 +113,7 @@ def before(data: Path, request: pytest.FixtureRequest) -> Image:
     with opened(data, incarnation=2), closing(Watermark(data, DataIdentity("e", Role.ACCEPTOR, 0, 2))) as mark:
         mark.raise_to(0)
     if request.param == "half created":
-        (data / FILE_NAME).write_bytes(b"half")
+        last_segment(data).write_bytes(b"half")
     return read_image(data)
 
 
@@ -126,20 +121,17 @@ def test_opening_a_storage_can_be_cut_short_at_any_step(data: Path, before: Imag
     """The process dies before it, or the disk refuses it: the next opening knows nothing of that."""
     write_image(data, before)
     written = records(data)
-    steps = 0
-    for steps in range(1, OPENING_STEPS + 1):
-        for fault in (death := ProcessDeath(data, steps), refusal := FailingStatement(steps, "disk I/O error")):
-            write_image(data, before)
-            try:
-                opened_in(fault, data).close()
-            except StorageFailed:
-                assert fault.struck
-            if death.image is not None and fault is death:
-                write_image(data, death.image)
-            assert records(data) == written
-        if death.image is None and not refusal.struck:
-            break
-    assert 15 < steps < OPENING_STEPS, "some steps are never the last in a simulation"
+    write_image(data, before)
+    with watching(Steps(data)) as whole:
+        records(data)
+    assert 5 < len(whole.moments) <= OPENING_STEPS, "some steps never fail in a simulation"
+    for step, moment in enumerate(whole.moments, 1):
+        write_image(data, moment.files)
+        assert records(data) == written
+        write_image(data, before)
+        with watching(Steps(data, step)), pytest.raises(StorageFailed):
+            records(data)
+        assert records(data) == written
 
 
 def append_for_ever(storage: DurableStorage, written: list[Record]) -> None:
@@ -153,41 +145,49 @@ def append_for_ever(storage: DurableStorage, written: list[Record]) -> None:
 def test_a_storage_refuses_appends_after_a_failed_commit_and_keeps_the_records_before_it(
     data: Path, failure: CommitFailure
 ) -> None:
-    rng, written = random.Random(1), records(data)
-    storage = opened_in(StorageFault(), data)
-    with appending_with(storage, failure, data, rng), pytest.raises(StorageFailed):
-        append_for_ever(storage, written)
-    with pytest.raises(StorageFailed, match="failed before"):
-        storage.append([accepted(99)])
-    image = read_image(data)
-    storage.close()
-    write_image(data, image)
-    served = records(data)
-    is_there = failure in (CommitFailure.SYNC, CommitFailure.CHECKPOINT)
-    assert served[:-1] == written[:-1] + [accepted(len(written) - 2, b"v" * 3000)] * is_there
+    written = records(data)
+    with opened(data) as storage:
+        with appending_with(failure, data, random.Random(1)), pytest.raises(StorageFailed):
+            append_for_ever(storage, written)
+        with pytest.raises(StorageFailed, match="failed before"):
+            storage.append([accepted(99)])
+    is_there = failure is CommitFailure.SYNC
+    assert records(data)[:-1] == written[:-1] + [accepted(len(written) - 2, b"v" * 3000)] * is_there
 
 
-def test_a_torn_commit_is_served_as_a_whole_or_not_at_all(data: Path) -> None:
-    rng, before = random.Random(1), records(data)
-    storage = opened_in(StorageFault(), data)
-    with recording_commits(storage, data) as recorder:
-        storage.append([accepted(40, b"v" * 3000), Truncated(7, 0), accepted(41, b"w", HIGH)])
-    start, end = recorder.images
-    storage.close()
-    write_image(data, end)
-    after = records(data)
+def test_a_commit_whose_sync_has_failed_is_written_again_before_it_is_served(data: Path) -> None:
+    """The kernel has it in its cache, but takes it for written."""
+    with opened(data) as storage, watching(Steps(data, 1, ("sync",))), pytest.raises(StorageFailed):
+        storage.append([accepted(40, b"only in the cache")])
+    with patch.object(vote_log, "write_at", wraps=vote_log.write_at) as write:
+        assert accepted(40, b"only in the cache") in records(data)
+    assert any(b"only in the cache" in b"".join(call.args[2]) for call in write.call_args_list)
+
+
+@pytest.mark.parametrize("copied_bytes", [0, 1 << 20])
+def test_a_commit_that_begins_a_segment_is_served_whole_or_not_at_all_after_a_power_failure(
+    data: Path, copied_bytes: int
+) -> None:
+    rng = random.Random(1)
+    with Scale(growth_bytes=0, copied_bytes=copied_bytes, zeros_bytes=700).applied(), opened(data) as storage:
+        storage.append([Truncated(1, 0)])
+        storage.append([accepted(40)])
+        before = storage.load()
+        with watching(Steps(data)) as steps:
+            storage.append([accepted(41, b"v" * 3000), Truncated(40, 0), accepted(42, b"w", HIGH)])
+        moments = [*steps.moments, steps.now()]
+        after = storage.load()
     outcomes = []
-    for _ in range(200):
-        write_image(data, {**end, LOG: torn_log(start[LOG], end[LOG], rng)})
-        outcomes.append(records(data) == after)
-        if not outcomes[-1]:
-            assert records(data) == before
-    assert 0 < sum(outcomes) < len(outcomes) / 2
+    for moment in moments * 20:
+        write_image(data, moment.after_power_failure(rng))
+        outcomes.append(records(data))
+        assert outcomes[-1] == after or (outcomes[-1] == before and moment is not moments[-1])
+    assert before in outcomes
 
 
 def test_damage_can_hit_every_file_and_its_description_names_the_changed_ones() -> None:
     rng = random.Random(1)
-    image = {FILE_NAME: bytes(range(256)) * 32, LOG: b"log" * 1000, WATERMARK: b"w" * 16, "lock": b"17\n"}
+    image = {"votes-0": bytes(range(256)) * 32, "votes-1": b"log" * 1000, WATERMARK: b"w" * 16, "lock": b"17\n"}
     old = [{name: content[::-1] for name, content in image.items()}]
     struck: Counter[str] = Counter()
     for _ in range(500):
