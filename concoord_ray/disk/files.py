@@ -128,6 +128,7 @@ def make_directory(directory: Path) -> None:
     Another process may have just created a directory on the path, and not synced its name yet, or died before that. So
     the names of existing directories are synced too, up to the first directory that this user could not have created.
     """
+    directory = directory.absolute()  # The parent of "." is "." again.
     if directory.is_dir() and not _could_be_new(directory):
         return
     make_directory(directory.parent)

@@ -32,6 +32,14 @@ def test_the_parents_of_new_directories_are_synced(tmp_path: Path) -> None:
     assert [path for path in seen if path.is_relative_to(tmp_path)] == [tmp_path, tmp_path / "a", tmp_path / "a" / "b"]
 
 
+def test_a_directory_may_have_a_relative_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    with synced() as seen:
+        make_directory(Path("a", "b"))
+    assert seen[-2:] == [tmp_path, tmp_path / "a"]
+    assert (tmp_path / "a" / "b").is_dir()
+
+
 def test_new_directories_are_accessible_only_to_their_owner(tmp_path: Path) -> None:
     """They will contain the ensemble's secret."""
     make_directory(tmp_path / "a" / "b")
