@@ -92,6 +92,10 @@ _LATER = "await asyncio.sleep(seconds) in an async method, or use concoord.call_
 _SEEDS = Rule("seeds a global generator, which has a new seed in each call",
               "keep a seeded generator in an attribute, such as random.Random(seed)",
               "random: seed; numpy.random: seed; torch: manual_seed", is_sure=False)
+_SETTINGS = Rule("changes a setting of its process, which later calls and snapshots do not keep",
+                 "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
+    decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;
+    torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False)
 #: ``*`` stands for all names in a module's ``__all__``. ``-fspath`` exempts ``fspath`` from a later ``*``.
 #: If two rules have the same name, the first rule applies.
 _RULES = (
@@ -137,10 +141,7 @@ _RULES = (
         concoord_ray: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),
-    Rule("changes a setting of its process, which later calls and snapshots do not keep",
-         "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
-        decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;
-        torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False),
+    _SETTINGS,
     _SEEDS,
 )
 _NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
@@ -261,6 +262,10 @@ class _Self(NamedTuple):
     mro: tuple[type, ...]
 
 
+#: Stands for the result of ``decimal.getcontext()``. A method may read it, and only a change is reported.
+_DECIMAL_CONTEXT = _Self(object, object.__mro__)
+
+
 class _Instruction(NamedTuple):
     """One instruction of bytecode."""
 
@@ -333,8 +338,8 @@ class _FunctionScan:
         #: The values of the instructions so far. The two at the beginning stand for none.
         self._values: list[Any] = [None, None]
         self._instructions = list(dis.get_instructions(code))
-        #: The offsets of the calls of ``Path``.
-        self._new_paths: set[int] = set()
+        #: The values of the calls of ``Path`` and of ``decimal.getcontext``, by their offsets.
+        self._results: dict[int, _Self] = {}
 
     def read(self) -> None:
         """Check the function, and then the functions nested in it."""
@@ -362,8 +367,8 @@ class _FunctionScan:
             return self._attribute(self._super(), name)
         if step.op.startswith("CALL") and self._values[-1] is super:  # Before Python 3.12.
             return self._super()
-        if step.offset in self._new_paths:  # As in ``Path(name).read_text()``.
-            return _Self(Path, Path.__mro__)
+        if step.offset in self._results:  # As in ``Path(name).read_text()``.
+            return self._results[step.offset]
         if step.op == "IMPORT_NAME":
             self._imported = sys.modules.get(name)
             return sys.modules.get(name.partition(".")[0])
@@ -403,11 +408,14 @@ class _FunctionScan:
         if call is None and value is not os.environ:
             return
         if call is not None and value is Path:
-            self._new_paths.add(call)
+            self._results[call] = _Self(Path, Path.__mro__)
         if isinstance(value, type):
             for name in ("__new__", "__init__"):
                 self._scan.read(static(value.__mro__, name)[1], value)
         ban = self._scan.bans.get(id(value))
+        if call is not None and ban and ban.what == "decimal.getcontext()":
+            self._results[call] = _DECIMAL_CONTEXT
+            return
         # A seed in any other function than a constructor is meant for that call, where it works.
         if ban and ban.rule and (ban.rule is not _SEEDS or self._code.co_name == "__init__"):
             self._note(step, ban.what, ban.rule)
@@ -424,13 +432,16 @@ class _FunctionScan:
         """Report an instruction that breaks a rule whatever function it calls."""
         stored, owner = self._values[-2:]
         is_shared = owner is not None and type(owner) is not _Self
-        if step.op == "STORE_GLOBAL":
+        is_update = step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR"  # As in ``Shop.sold += 1``.
+        if owner is _DECIMAL_CONTEXT and (is_update or step.op == "STORE_ATTR"):
+            self._note(step, "decimal.getcontext()", _SETTINGS)
+        elif step.op == "STORE_GLOBAL":
             self._note(step, f"global {step.argument}", _SHARED)
         elif step.op == "STORE_ATTR" and step.argument == "__dict__" and stored is not None:
             self._note(step, "__dict__ = ...", _ALIAS)
         elif step.op == "STORE_ATTR" and is_shared:
             self._note(step, f".{step.argument} = ...", _SHARED)
-        elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR" and is_shared:  # As in ``Shop.sold += 1``.
+        elif is_update and is_shared:
             self._note(step, f".{following.argument} = ...", _SHARED)
         elif step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and type(owner) is not _Self:
             is_called = step.op == "LOAD_METHOD" or type(owner).__name__ == "RemoteFunction"

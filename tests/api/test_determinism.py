@@ -389,6 +389,10 @@ class Library:
     ("code", "what"),
     [
         ("decimal.getcontext().rounding = decimal.ROUND_UP", "decimal.getcontext()"),
+        ("decimal.getcontext().prec += 2", "decimal.getcontext()"),
+        ("context = decimal.getcontext(); context.prec = 3", "decimal.getcontext()"),
+        ("self.digits = decimal.getcontext().prec", None),
+        ("context = decimal.getcontext(); self.digits = context.prec; context.copy().prec = 3", None),
         ("decimal.setcontext(self.context)", "decimal.setcontext()"),
         ("np.seterr(all='raise')", "numpy.seterr()"),
         ("self.__dict__ = REGISTRY", "__dict__ = ..."),
