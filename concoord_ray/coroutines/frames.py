@@ -11,6 +11,7 @@ import contextlib
 import inspect
 import sys
 import weakref
+from collections import deque
 from collections.abc import Iterator
 from enum import Enum
 from types import CellType, CodeType, CoroutineType, FunctionType, GeneratorType
@@ -59,6 +60,8 @@ class Definition:
         definition = _definitions.get(key)
         if definition is None:
             definition = _definitions[key] = Definition(code, namespace)
+            if definition.is_installed:
+                _kept.append(definition)
         return definition
 
     @property
@@ -88,6 +91,8 @@ class Definition:
 #: By the identity of the bytecode, and of the globals. Equal bytecode may belong to different classes.
 _definitions: weakref.WeakValueDictionary[tuple[int, int], Definition] = weakref.WeakValueDictionary()
 _compiled: dict[int, tuple[AsyncSource | None, Program | str | None]] = {}
+#: Otherwise each ``await queue.get()`` would make its definition anew. Sent code is not kept: it ends with its objects.
+_kept: deque[Definition] = deque(maxlen=256)
 
 
 @stored("SavedValues")
