@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from concoord_ray.coroutines.frames import Frame
-    from concoord_ray.coroutines.kept_values import drop_unpicklable
     from concoord_ray.coroutines.loop import Callback, running
+    from concoord_ray.coroutines.lost_values import drop_unpicklable
     from concoord_ray.coroutines.pickles import Vanished
     from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
     from concoord_ray.coroutines.upgrades import NewCode
@@ -47,7 +47,7 @@ _MODULES = {
     "NewCode": "upgrades",
     "Frame": "frames",
     "Vanished": "pickles",
-    "drop_unpicklable": "kept_values",
+    "drop_unpicklable": "lost_values",
 }
 __all__ = [
     "CallTask",

@@ -9,7 +9,7 @@ import asyncio
 import ctypes
 import gc
 import sys
-from types import CellType, CodeType, GeneratorType
+from types import CellType, CodeType, FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 _asyncio: Any = asyncio
@@ -97,6 +97,21 @@ def unwrapped(iterator: Any) -> Any:
     if type(iterator).__name__ not in ("coroutine_wrapper", "FutureIter"):
         return iterator
     return next(part for part in gc.get_referents(iterator) if not isinstance(part, type))
+
+
+def children_of(future: Any) -> list[Any]:
+    """Return the futures that were given to ``gather``, if this is the future that it has returned."""
+    return future._children if type(future) is _asyncio.tasks._GatheringFuture else []
+
+
+def waits_for(future: Any) -> list[Any]:
+    """Return a future for each ``asyncio.wait`` that waits for this pending one. It is done when that wait ends."""
+    waits = []
+    for callback in state_of(future).callbacks:
+        if type(callback) is FunctionType and callback.__code__ in _asyncio.tasks._wait.__code__.co_consts:
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
+            waits.append(cells["waiter"].cell_contents)
+    return waits
 
 
 def is_unretrieved(future: Any) -> bool:

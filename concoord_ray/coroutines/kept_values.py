@@ -5,7 +5,7 @@ pickled. Any other is unbound if the function does not seem to read it again, as
 Otherwise the await raises TypeError.
 
 This runs at every suspension, so it looks only at the first ``_BUDGET`` parts of a value. What it misses is found by
-the snapshot, and unbound by ``drop_unpicklable`` on all replicas in one slot.
+the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def keep_values(frame: Frame) -> bool:
     return False
 
 
-def drop_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> bool:
+def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> bool:
     """Unbind the values of a suspended frame that a snapshot has failed at. Return whether there were any."""
     names = [name for name, value in _variables(frame) if is_unpicklable(value)]
     keys = [key for key, value in frame.saved.items() if is_unpicklable(value)]

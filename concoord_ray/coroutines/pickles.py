@@ -76,6 +76,12 @@ def _fill_future(future: Any, both: tuple[tuple[Any, ...], dict[str, Any]]) -> N
         asyncio.Future.add_done_callback(future, callback)
 
 
+def reset_future(future: Any, state: asyncio_private.FutureState) -> None:
+    """Give a future another state, even if it is done. No callback runs."""
+    asyncio.Future.__init__(future, loop=LOOP)
+    _fill_future(future, (state, {}))
+
+
 def _reduce_queue(queue: Any) -> Any:
     return vars(copyreg)["__newobj__"], (type(queue),), vars(queue), None, None, _fill_queue
 

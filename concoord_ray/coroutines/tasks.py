@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import CoroutineType
 from typing import Any
 
@@ -62,6 +62,8 @@ class Task(Future, Owned):
     _name: str | None = None
     #: How many of the task's last steps have ended in ``sleep(0)``.
     n_spins = 0
+    #: The ``asyncio_private.waits_for`` of the task at the moment at which it has failed.
+    _waits: Sequence[Any] = ()
 
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
         super().__init__(loop=LOOP)
@@ -72,7 +74,7 @@ class Task(Future, Owned):
         #: The number of the call that has started this task, perhaps through other tasks; 0 if none has.
         self.starter = 0
         #: The outermost frame, or a coroutine that cannot be suspended. None once the task has ended.
-        self._coroutine: Any = frame_for(coroutine) or coroutine
+        self.coroutine: Any = frame_for(coroutine) or coroutine
         owner.pending[self.number] = self
 
     @property  # type: ignore[misc]
@@ -83,7 +85,7 @@ class Task(Future, Owned):
     @property
     def frames(self) -> list[Frame]:
         """The frames, the outermost first."""
-        return list(self._coroutine.chain()) if type(self._coroutine) is Frame else []
+        return list(self.coroutine.chain()) if type(self.coroutine) is Frame else []
 
     @property
     def place(self) -> str:
@@ -138,13 +140,19 @@ class Task(Future, Owned):
             self._message = message
             LOOP.call_soon(self.step)
 
-    def report_failure_soon(self) -> None:
+    def report_failure_soon(self, _ended_wait: object = None) -> None:
         """Report in the next round. ``wait_for`` and ``as_completed`` take two rounds to retrieve an exception."""
         LOOP.call_soon(self.report_failure)
 
     def report_failure(self) -> None:
-        """Raise the task's exception unless somebody has retrieved it. From a callback, that is reported."""
-        if asyncio_private.is_unretrieved(self):
+        """Raise the task's exception unless somebody has retrieved it. From a callback, that is reported.
+
+        An ``asyncio.wait`` for the task has to end first, since its caller cannot retrieve the exception before.
+        """
+        self._waits = [wait for wait in self._waits if not wait.done()]
+        if self._waits:
+            self._waits[0].add_done_callback(self.report_failure_soon)
+        elif asyncio_private.is_unretrieved(self):
             self.result()
 
     def step(self, _awaited: object = None) -> None:
@@ -164,15 +172,16 @@ class Task(Future, Owned):
         except BaseException as failure:  # User code may raise anything.
             if is_out_of_memory(failure):
                 raise
+            self._waits = asyncio_private.waits_for(self)
             asyncio.Future.set_exception(self, failure)
         finally:
             asyncio_private.swap_current_task(LOOP, outer)
         if self.done():
-            self._coroutine = None
+            self.coroutine = None
             self.owner.ended(self)
 
     def _advance(self, error: BaseException | None) -> None:
-        frame = self._coroutine
+        frame = self.coroutine
         is_frame = type(frame) is Frame
         if error is not None and not (is_frame and frame.position):  # It is cancelled before it has begun.
             if not is_frame:

@@ -68,7 +68,7 @@ from concoord_ray.state_machine.quarantine_modes import (
 )
 from concoord_ray.state_machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
 from concoord_ray.state_machine.tables.group_data import Writer
-from concoord_ray.state_machine.tables.groups import Record, object_id_of
+from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 from concoord_ray.state_machine.tables.object_table import ObjectTable, no_such_id, raised, refuse, value
 from concoord_ray.state_machine.tables.sessions import Answer
 
@@ -217,9 +217,7 @@ class Quarantines:
             may_refuse = is_own and self._refusal is None and not fault.keeps_calls
             n_ids = len(getattr(command, "family_keys", ())) + isinstance(command, Create)
             if fault.kind is FaultKind.CACHE:
-                writer = Writer(objects.library, self._calls)
-                for group in filter(None, map(objects.group, fault.objects)):
-                    writer.sweep(group)
+                self._sweep(fault.objects)
             elif len(fault.objects) == 1 and 0 <= fault.objects[0] - objects.next_id < n_ids:
                 self._creation_at_fault = fault
             elif may_refuse and (fault.is_missing_code or type(command) is not Call):
@@ -227,6 +225,16 @@ class Quarantines:
             else:
                 for object_id in fault.objects:
                     self._quarantine(object_id, fault, command)
+
+    def _sweep(self, object_ids: Iterable[int]) -> None:
+        """Drop what no snapshot can hold from the caches, tasks and timers in the groups of these objects."""
+        state = self._calls.state
+        timers: dict[Group | None, list[Any]] = {}
+        for timer in state.timers.live():
+            timers.setdefault(state.objects.group(object_id_of(timer)), []).append(timer)
+        writer = Writer(state.objects.library, self._calls)
+        for group in filter(None, map(state.objects.group, object_ids)):
+            writer.sweep(group, timers.get(group, ()))
 
     def end_entry(self) -> None:
         """Forget what ``enforce`` has decided about the entry that was executed."""

@@ -68,7 +68,7 @@ REFUSED = "pickling"
 #: One fault record has at most this many groups swept, since calls wait meanwhile.
 _SWEPT_GROUPS = 1000
 _SWEPT = (
-    "has cached a result, or is suspended with a variable, that cannot be pickled. That is dropped, and the new "
+    "has cached a result, or has left a value to the event loop, that cannot be pickled. That is dropped, and the new "
     "results of a cache are kept for one call only."
 )
 _T = TypeVar("_T")

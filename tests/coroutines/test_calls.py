@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import math
 from typing import Any
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
+from concoord_ray.coroutines import frames
 from concoord_ray.protocol.commands import CallKey, Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import readonly, takes, when
@@ -85,6 +87,20 @@ class Gate:
             for attempt in asyncio.as_completed([self.fail(), self.fail()]):
                 with contextlib.suppress(KeyError):
                     await attempt
+
+    async def supervise(self, retrieves: bool = True) -> None:
+        failing = asyncio.create_task(self.fail())
+        await asyncio.wait([failing, asyncio.create_task(asyncio.sleep(3))])
+        if retrieves:
+            self.notes.append(repr(failing.exception()))
+        await asyncio.sleep(math.inf)
+
+    async def supervise_badly(self) -> None:
+        await self.supervise(retrieves=False)
+
+    async def fire_and_forget(self) -> None:
+        asyncio.create_task(self.fail()).add_done_callback(self.notes.append)
+        await asyncio.sleep(math.inf)
 
     def start(self, method: str, other: Any = None) -> None:
         asyncio.create_task(self._run(getattr(other or self, method)))  # noqa: RUF006
@@ -255,6 +271,17 @@ def test_an_exception_that_a_background_task_catches_is_not_reported(client: Cli
         assert client.log.applied.timer_errors == 0
 
 
+@pytest.mark.parametrize(
+    ("method", "reports"), [("supervise", [0, 0, 0]), ("supervise_badly", [0, 0, 1]), ("fire_and_forget", [1, 0, 0])]
+)
+def test_a_failure_is_reported_only_after_the_wait_for_it(method: str, reports: list[int]) -> None:
+    client = (Log() if any(reports) else RebornLog()).open()  # A restored exception is reported without its traceback.
+    client.call(client.create(Gate), "start", method)
+    for expected in reports:
+        client.log.pass_time(1)
+        assert client.log.applied.timer_errors == expected
+
+
 def test_a_long_call_forgets_the_failed_tasks_that_it_has_awaited(client: Client, gate: int) -> None:
     client.park(gate, "retry")
     for _ in range(8):
@@ -300,3 +327,38 @@ def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: 
     client.log.pass_time(0.01)
     assert client.log.applied.timer_errors == 1
     assert client.call(gate, "state")[0] == ["came a", "cancelled a"]
+
+
+def test_a_function_of_asyncio_is_not_looked_up_again_for_each_call() -> None:
+    client = Log().open()
+    gate = client.create(Gate)
+    client.call(gate, "put", 7)
+    client.call(gate, "put", 8)
+    assert client.call(gate, "get") == 7
+    with mock.patch.object(frames, "Definition", wraps=frames.Definition) as made:
+        assert client.call(gate, "get") == 8
+    assert asyncio.Queue.get.__code__ not in [call.args[0] for call in made.call_args_list]
+
+
+class Topic:
+    def __init__(self) -> None:
+        self.subscribers: dict[asyncio.Queue[str], None] = {}
+
+    async def listen(self, name: int) -> int:
+        queue: asyncio.Queue[str] = asyncio.Queue()
+        self.subscribers[queue] = None
+        await queue.get()
+        del self.subscribers[queue]
+        return name
+
+    def publish(self) -> None:
+        for queue in self.subscribers:
+            queue.put_nowait("news")
+
+
+def test_subscribers_in_a_dict_wake_in_their_order(client: Client) -> None:
+    """The manual recommends this in place of a set, whose order follows the addresses of the queues."""
+    topic = client.create(Topic)
+    for name in range(8):
+        client.park(topic, "listen", name)
+    assert results(client.send(calling(topic, "publish"))) == [None, *range(8)]

@@ -419,8 +419,8 @@ class _Sweeper(_OutOfOrder):
             self.sweep(obj.version, obj.entries, is_in_code=obj.version is not None)
         elif kind is LruCache and self._drops(obj):  # Python's own cache can only be cleared as a whole.
             obj.cache_clear()
-        elif kind is coroutines.Frame and coroutines.drop_unpicklable(obj, self._drops):
-            self._writer.swept[self._output.object_id] = obj.place
+        elif place := coroutines.drop_unpicklable(obj, self._drops):
+            self._writer.swept[self._output.object_id] = place
         for name in _cached_properties(kind):
             if self._drops(getattr(obj, "__dict__", {}).get(name)):
                 del vars(obj)[name]

@@ -1,0 +1,154 @@
+"""Drop what only the event loop holds, and no snapshot can hold. Whoever would have got it gets a TypeError instead.
+
+The loop holds values in four places: in a frame, in a future, in a callback, and in a task that has not begun. Most of
+those values are used within one command, and may then be anything. So they are looked at only after a snapshot has
+failed, by the sweep that all replicas make in one slot (``state_machine.tables.group_data``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from types import CoroutineType
+from typing import Any, NoReturn
+
+from concoord_ray.coroutines import asyncio_private, kept_values
+from concoord_ray.coroutines.frames import Frame, frame_for
+from concoord_ray.coroutines.loop import LOOP, Callback
+from concoord_ray.coroutines.pickles import reset_future
+from concoord_ray.coroutines.tasks import Task
+from concoord_ray.protocol.tags import stored
+
+_Test = Callable[[Any], bool]
+
+
+def drop_unpicklable(holder: Any, is_unpicklable: _Test) -> str:
+    """Drop the unpicklable values of a frame, a future or a callback. Return its description, or "" if it had none."""
+    kind = type(holder)
+    if kind is Frame:
+        return holder.place if kept_values.unbind_unpicklable(holder, is_unpicklable) else ""
+    if kind is Callback:
+        return _drop_call(holder, is_unpicklable)
+    if not issubclass(kind, asyncio.Future) or holder.get_loop() is not LOOP:
+        return ""
+    if holder.done():
+        return _drop_outcome(holder, is_unpicklable)
+    lost = [
+        _drop_done_callbacks(holder, is_unpicklable),
+        _drop_gathered(holder, is_unpicklable),
+        _drop_arguments(holder, is_unpicklable),
+    ]
+    return max(lost)
+
+
+def _drop_call(callback: Callback, is_unpicklable: _Test) -> str:
+    """Let a callback raise. The futures that it was given get the error too, since it was probably to set them."""
+    if _holds_only_futures(callback.function) or not is_unpicklable((callback.function, callback.args)):
+        return ""
+    name = _name_of_callback(callback.function)
+    given = getattr(callback.function, "__self__", None), *callback.args
+    futures = [value for value in given if isinstance(value, asyncio.Future) and not isinstance(value, Task)]
+    callback.function = _fail_futures
+    callback.args = _complaint(f"an argument or a variable of {name}"), futures
+    return name
+
+
+def _drop_outcome(future: Any, is_unpicklable: _Test) -> str:
+    """Put a TypeError in the place of a result or an exception."""
+    state = asyncio_private.state_of(future)
+    has_failed = state.exception is not None
+    value = state.exception if has_failed else state.result
+    if not is_unpicklable(value):
+        return ""
+    name = _name_of_future(future)
+    text = _complaint(f"the {'exception' if has_failed else 'result'} of {name} (a {type(value).__name__})")
+    reset_future(future, state._replace(result=None, exception=TypeError(text)))
+    if not has_failed:
+        asyncio_private.attributes_of(future)["lost_result"] = text
+    return name
+
+
+def _drop_done_callbacks(future: Any, is_unpicklable: _Test) -> str:
+    """Let the callbacks of a future raise."""
+    state = asyncio_private.state_of(future)
+    name = ""
+    for index, callback in enumerate(state.callbacks):
+        if not _holds_only_futures(callback) and is_unpicklable(callback):
+            name = _name_of_callback(callback)
+            state.callbacks[index] = partial(_fail, _complaint(f"an argument or a variable of {name}"))
+    if name:
+        reset_future(future, state)
+    return name
+
+
+def _drop_gathered(future: Any, is_unpicklable: _Test) -> str:
+    """Let a ``gather`` raise if a child has lost its result. It would return the TypeError as if that were the result.
+
+    It has seen that child succeed already, and does not look again.
+    """
+    name = ""
+    for child in asyncio_private.children_of(future):
+        name = _drop_outcome(child, is_unpicklable) or name
+        if text := asyncio_private.attributes_of(child).get("lost_result"):
+            future.set_result = partial(_set_error, future, text)
+    return name
+
+
+def _drop_arguments(task: Any, is_unpicklable: _Test) -> str:
+    """Let a task raise that has not begun and has no frame, because its function has no await."""
+    if not isinstance(task, Task) or type(task.coroutine) is not CoroutineType or not is_unpicklable(task.coroutine):
+        return ""
+    name = _name_of_future(task)
+    task.coroutine.close()
+    task.coroutine = frame_for(_fail_as_task(_complaint(f"an argument of {name}")))
+    return name
+
+
+def _holds_only_futures(function: Any) -> bool:
+    """Return whether a callback is a task's step, or that of ``gather`` and the like. Its futures are swept instead."""
+    return getattr(function, "__module__", None) in (asyncio.gather.__module__, Task.__module__)
+
+
+def _name_of_future(future: Any) -> str:
+    return f"the task {future.method}" if isinstance(future, Task) else "a future"
+
+
+def _name_of_callback(function: Any) -> str:
+    function = function.func if isinstance(function, partial) else function
+    name = getattr(function, "__name__", type(function).__name__)
+    code = getattr(function, "__code__", None)
+    return f"the callback {name}" + ("" if code is None else f" at {code.co_filename}:{code.co_firstlineno}")
+
+
+def _complaint(what: str) -> str:
+    return (
+        f"The event loop could not keep {what}, since that cannot be pickled. What the loop holds between two calls is "
+        f"part of every snapshot. Use a list or other plain data instead."
+    )
+
+
+# These take the place of what was dropped.
+
+
+@stored("fail")
+def _fail(text: str, *_: object) -> NoReturn:
+    raise TypeError(text)
+
+
+@stored("fail_futures")
+def _fail_futures(text: str, futures: list[Any]) -> NoReturn:
+    for future in futures:
+        if not future.done():
+            future.set_exception(TypeError(text))
+    raise TypeError(text)
+
+
+@stored("set_error")
+def _set_error(future: Any, text: str, _result: object) -> None:
+    future.set_exception(TypeError(text))
+
+
+async def _fail_as_task(text: str) -> NoReturn:
+    await asyncio.sleep(0)  # This gives it a frame. A mere coroutine would warn in each copy that is discarded.
+    raise TypeError(text)
