@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import inspect
 import logging
 import os
@@ -138,6 +139,13 @@ def log_level() -> Iterator[None]:
     level = package.level
     yield
     package.setLevel(level)
+
+
+@pytest.fixture
+def rays_queue() -> Iterator[Any]:
+    """The module ``ray.util.queue``. No test imports it otherwise: while it is loaded, our queues raise its errors."""
+    yield importlib.import_module("ray.util.queue")
+    sys.modules.pop("ray.util.queue", None)
 
 
 @pytest.fixture

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import importlib
 import queue
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -123,21 +121,14 @@ def test_a_constructor_that_recurses_keeps_its_own_error(load: Load) -> None:
         concoord.replicated(module.Job).remote()
 
 
-@pytest.fixture
-def of_ray() -> Iterator[Any]:
-    """The module of Ray's queue. It is forgotten afterwards, since other tests expect exactly ``queue.Full``."""
-    yield importlib.import_module("ray.util.queue")
-    sys.modules.pop("ray.util.queue", None)
-
-
-def test_the_exceptions_of_rays_queue_catch_ours(of_ray: Any) -> None:
+def test_the_exceptions_of_rays_queue_catch_ours(rays_queue: Any) -> None:
     items: Any = concoord.Queue.remote(1)
-    with pytest.raises(of_ray.Empty):
+    with pytest.raises(rays_queue.Empty):
         items.get_nowait()
-    with pytest.raises(of_ray.Empty):
+    with pytest.raises(rays_queue.Empty):
         ray.get(items.get.remote(block=False))
     items.put(1)
-    with pytest.raises(of_ray.Full):
+    with pytest.raises(rays_queue.Full):
         items.put(2, timeout=0.01)
     del sys.modules["ray.util.queue"]
     with pytest.raises(queue.Full) as caught:
@@ -145,9 +136,9 @@ def test_the_exceptions_of_rays_queue_catch_ours(of_ray: Any) -> None:
     assert type(caught.value) is queue.Full
 
 
-def test_each_method_of_rays_queue_exists_or_names_its_counterpart(of_ray: Any) -> None:
+def test_each_method_of_rays_queue_exists_or_names_its_counterpart(rays_queue: Any) -> None:
     items = concoord.PriorityQueue.remote()
-    missing = [name for name in vars(of_ray.Queue) if not name.startswith("_") and not hasattr(items, name)]
+    missing = [name for name in vars(rays_queue.Queue) if not name.startswith("_") and not hasattr(items, name)]
     assert {"size", "put_nowait_batch", "put_async"} <= set(missing)
     for name in missing:
         with pytest.raises(AttributeError, match=r"Write (await )?queue\.\w+") as caught:

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import ray
-from ray.util.queue import Empty, _QueueActor
 
 import concoord_ray as concoord
 from concoord_ray.api.decorator import EditedClassWarning
@@ -118,14 +117,14 @@ def test_keys_of_a_family_stay_while_a_call_is_suspended(ensemble: LocalEnsemble
     assert rooms["busy"].meet("b", 2) == ray.get(first) == ["a", "b"]
 
 
-def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble) -> None:
-    queue: Any = concoord.replicated(type("Queue", (_QueueActor,), {})).remote(1)  # type: ignore[attr-defined]
+def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble, rays_queue: Any) -> None:
+    queue: Any = concoord.replicated(type("Queue", (rays_queue._QueueActor,), {})).remote(1)  # type: ignore[attr-defined]
     late = queue.get.remote(timeout=5)
     got = queue.get.remote()
     ensemble.wait_for_waiters(2)
     ensemble.restart()
     ensemble.advance(5)
-    with pytest.raises(Empty):
+    with pytest.raises(rays_queue.Empty):
         ray.get(late)
     queue.put(1)
     assert ray.get(got) == 1

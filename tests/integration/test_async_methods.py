@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import ray
 from ray._common import test_utils
-from ray.util.queue import Empty, _QueueActor
 
 import concoord_ray as concoord
 from concoord_ray.testing.faults import Faults
@@ -24,7 +23,7 @@ def plain(actor_class: Any) -> type:
     return type(cls.__name__, (cls,), {"__module__": __name__})
 
 
-def story(make: Callable[..., Any], disturb: Callable[[], None]) -> list[Any]:
+def story(rays_queue: Any, make: Callable[..., Any], disturb: Callable[[], None]) -> list[Any]:
     """Leave calls waiting in each class, disturb, and return what all calls give."""
 
     def get(refs: Any) -> Any:
@@ -32,15 +31,15 @@ def story(make: Callable[..., Any], disturb: Callable[[], None]) -> list[Any]:
 
     signal = make(test_utils.SignalActor)
     semaphore = make(test_utils.Semaphore, 1)
-    empty = make(_QueueActor, 0)
-    full = make(_QueueActor, 1)
+    empty = make(rays_queue._QueueActor, 0)
+    full = make(rays_queue._QueueActor, 1)
     get([semaphore.acquire.remote(), full.put.remote("first")])
     signalled = [signal.wait.remote() for _ in range(3)]
     acquired = semaphore.acquire.remote()
     got = empty.get.remote(timeout=3600)
     cancelled = empty.get.remote()
     put = full.put.remote("second")
-    with pytest.raises(Empty):
+    with pytest.raises(rays_queue.Empty):
         get(empty.get.remote(timeout=0.5))
     until(lambda: get(signal.cur_num_waiters.remote()) == 3)
     disturb()
@@ -54,7 +53,7 @@ def story(make: Callable[..., Any], disturb: Callable[[], None]) -> list[Any]:
     return seen
 
 
-def test_rays_waiting_actors_survive_a_failover_and_a_restart(own_ensemble: MakeEnsemble) -> None:
+def test_rays_waiting_actors_survive_a_failover_and_a_restart(own_ensemble: MakeEnsemble, rays_queue: Any) -> None:
     ensemble = own_ensemble()
 
     def as_actor(cls: Any, *args: Any) -> Any:
@@ -70,4 +69,4 @@ def test_rays_waiting_actors_survive_a_failover_and_a_restart(own_ensemble: Make
         faults.wait_ready()
         concoord.restart(ensemble.name)
 
-    assert story(as_object, disturb) == story(as_actor, lambda: None)
+    assert story(rays_queue, as_object, disturb) == story(rays_queue, as_actor, lambda: None)

@@ -27,7 +27,7 @@ def of_caller(method: Any) -> Any:
     """Return a method whose calls count as those of the present thread, on whichever thread they are made."""
     caller, base = current_owner(), type(method)
 
-    def command(self: Any, client: Any, args: Any, kwargs: Any, used: Any = None, **_: Any) -> Any:
+    def command(self: Any, client: Any, args: Any, kwargs: Any, used: Any = None, _owner: Any = None) -> Any:
         return base._command(self, client, args, kwargs, used, owner=caller)
 
     return type("Mine", (base,), {"_command": command})(method._handle, method._name, method._flags, method._timeout_s)

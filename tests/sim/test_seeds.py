@@ -57,7 +57,7 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
     counts = counts_of_sound_runs(kind, seeds)
     if SEED:  # A few fresh seeds may be untypical by chance. The fixed ones show that the runs prove something.
         return
-    least = 25 if kind is Kind.IDLE else 50  # Those clients pause on purpose, so that keys expire.
+    least = 25 if kind in (Kind.IDLE, Kind.ASYNC) else 50  # Those clients pause, so that keys expire, or wait.
     assert counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
     assert counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
 
