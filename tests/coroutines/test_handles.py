@@ -67,13 +67,19 @@ def meeting(ensemble: LocalEnsemble) -> Any:
     return Rendezvous.options(name="meeting").remote()  # type: ignore[attr-defined]
 
 
+def line_of(statement: str) -> int:
+    """Return the number of the first line of this file that begins with a statement."""
+    lines = Path(__file__).read_text().splitlines()
+    return next(number for number, line in enumerate(lines, 1) if line.lstrip().startswith(statement))
+
+
 def test_a_waiting_call_shows_its_line_and_survives_a_restart(ensemble: LocalEnsemble, meeting: Any) -> None:
     first = meeting.meet.remote("a", 2)
     ensemble.wait_for_waiters()
     ensemble.restart()
     (waiting,) = concoord.inspect("meeting").use.waiting
     assert waiting.method == "meet"
-    assert waiting.name == f"suspended in Rendezvous.meet at {__file__}:32"
+    assert waiting.name == f"suspended in Rendezvous.meet at {__file__}:{line_of('await self.changed.wait_for')}"
     assert meeting.meet("b", 2) == ray.get(first) == ["a", "b"]
 
 
@@ -98,7 +104,8 @@ def test_an_upgrade_cancels_only_the_changed_functions(ensemble: LocalEnsemble, 
     met = meeting.meet.remote("a", 3)
     held = meeting.hold.remote(1000)
     ensemble.wait_for_waiters(2)
-    with pytest.warns(EditedClassWarning, match=r"changed code: 1 in Rendezvous.hold at .*test_handles.py:38\. To"):
+    place = f"test_handles.py:{line_of('await asyncio.sleep(seconds)')}"
+    with pytest.warns(EditedClassWarning, match=rf"changed code: 1 in Rendezvous.hold at .*{place}\. To"):
         concoord.upgrade(meeting, EditedRendezvous)
     with pytest.raises(concoord.CallCancelled, match="an upgrade has changed that function"):
         ray.get(held)
