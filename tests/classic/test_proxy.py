@@ -150,6 +150,16 @@ def test_a_proxy_can_submit_many_calls_at_once() -> None:
         assert counter._concoord_call("getvalue", (), {}) == 1000
 
 
+def test_a_proxys_reads_stay_between_the_writes_that_it_has_submitted() -> None:
+    with serving(objects.Counter) as served:
+        counter = Proxy(served.where)
+        for count in range(2, 100, 2):
+            counter._concoord_submit("increment", (), {})
+            between = counter._concoord_submit("getvalue", (), {})
+            counter._concoord_submit("increment", (), {})
+            assert (counter._concoord_call("getvalue", (), {}), between.result(PATIENCE_S)) == (count, count - 1)
+
+
 def test_a_cancelled_future_withdraws_its_call() -> None:
     with serving(objects.Semaphore, 0) as served:
         semaphore = Proxy(served.where)
