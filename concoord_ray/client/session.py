@@ -308,8 +308,9 @@ class _Pending(msgspec.Struct, gc=False):
     persists: bool = False
     #: Whether ``Entry.after`` is final. It is set when the request is first sent.
     has_place: bool = False
-    #: Whether it joins the chain then; and whether it has, so that later requests may name it in ``Entry.after``.
+    #: Whether it joins the chain when it is first sent.
     is_pipelined: bool = False
+    #: Whether it has joined, so that later requests may name it in ``Entry.after``.
     is_in_chain: bool = False
     #: Whether it was given up, and is only the no-op that keeps the chain whole.
     is_void: bool = False
