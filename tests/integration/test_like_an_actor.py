@@ -124,7 +124,7 @@ class Kind(NamedTuple):
 
 ACTORS = Kind(ray.remote(num_cpus=0)(ActorShelf), ray.remote(num_cpus=0)(Shelf))
 _replicated = concoord.replicated(determinism="ignore")(ReplicatedShelf)  # The check would warn of ``ask_last``.
-REPLICATED = Kind(_replicated, _replicated)
+REPLICATED = Kind(_replicated, _replicated.options(allow_out_of_order_execution=False))
 Program = Callable[[Kind], Any]
 
 
