@@ -333,8 +333,13 @@ def test_a_read_does_not_wait_for_the_copies_of_later_slots(monkeypatch: pytest.
         assert len(read.result(PATIENCE_S)) == 1
 
 
-def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(here: Members) -> None:
+def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(
+    here: Members, request: pytest.FixtureRequest
+) -> None:
     pids, counter = create(here, by_state=True), here.create(Counter).object_id
+    reader = here.another_client()  # The later calls of the same client would wait for its read, to keep their order.
+    request.addfinalizer(reader.close)
+    reader.call(calling(counter, "getvalue"), readonly=True)  # This opens its session.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("concoord_ray.replication.state_copies.Copies.take_pieces", lambda *_: ())
         patch.setattr("concoord_ray.replication.service.Service._may_log_copy", lambda _: False)
@@ -342,7 +347,7 @@ def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(her
         patch.setattr("concoord_ray.roles.supervisor.Supervisor._has_to_fork", lambda _: False)
         taken = here.client.submit(calling(pids, "take"))
         assert call(here, counter, "increment") == 1
-        read = here.client.submit(calling(pids, "read"), readonly=True)
+        read = reader.submit(calling(pids, "read"), readonly=True)
         assert here.client.call(calling(counter, "getvalue"), readonly=True) == 1
         assert call(here, counter, "increment") == 2
         assert (taken.done(), read.done()) == (False, False)
