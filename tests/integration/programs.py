@@ -75,7 +75,7 @@ class Way(enum.Enum):
 
 
 class Fate(enum.Enum):
-    """What becomes of the ref of a ``.remote()``."""
+    """The use that a program makes of the ref of a ``.remote()``."""
 
     READ_AT_ONCE = enum.auto()
     READ_LATER = enum.auto()
