@@ -169,9 +169,10 @@ class Nearest(Untidy):
 
 
 class Search(Untidy):
-    """Its fitted model stores a memory address."""
+    """Its fitted model stores a memory address, and stores it again whenever a repair has brought another."""
 
     needs = ("sklearn",)
+    differs = True
 
     def __init__(self):
         from sklearn.feature_extraction.text import TfidfVectorizer
