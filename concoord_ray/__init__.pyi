@@ -29,7 +29,7 @@ from concoord_ray.api.health import MemberStatus as MemberStatus
 from concoord_ray.api.recovery import backup as backup
 from concoord_ray.api.recovery import recover as recover
 from concoord_ray.api.recovery import restore as restore
-from concoord_ray.api.restarting import restart as restart
+from concoord_ray.api.restart_members import restart as restart
 from concoord_ray.api.shipped import MultiLock as MultiLock
 from concoord_ray.errors import ArchiveUnavailable as ArchiveUnavailable
 from concoord_ray.errors import CallCancelled as CallCancelled

@@ -50,17 +50,17 @@ from concoord_ray.api.ensemble import (
     note_list,
 )
 from concoord_ray.api.handle import Handle, SpreadHandle, resolved, resolved_async
-from concoord_ray.caller.ensemble_connection import (
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
+from concoord_ray.client.client import Client
+from concoord_ray.client_on_ray.ensemble_connection import (
     EnsembleConnection,
     connection_to,
     find_connection,
     find_relay,
     stand_in,
 )
-from concoord_ray.caller.reference_counting import CountedReference, watch_end
-from concoord_ray.client.call_sites import own_site
-from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
-from concoord_ray.client.client import Client
+from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.cluster.settings import check_implicit_start
@@ -108,9 +108,9 @@ from concoord_ray.protocol.commands import (
     Upgrade,
     encode_message,
 )
-from concoord_ray.protocol.families import IDLE_TTL
+from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.lineage import lineage_of
-from concoord_ray.protocol.releases import addition_in
+from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.ray_private.worker import is_forked, own_job, own_process
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static

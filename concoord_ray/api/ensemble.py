@@ -28,9 +28,12 @@ from concoord_ray.api.deadlocks import find_deadlocks
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.health import EnsembleStatus, find_closed_ports, gather_status, notes_on_ray
 from concoord_ray.api.resizing import await_answer, resize, shut_down_error
-from concoord_ray.api.updating import UpdateFromDisks
+from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.ownership import DesiredState
-from concoord_ray.caller.ensemble_connection import (
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.pagination import all_uses, list_all
+from concoord_ray.client.sharded_families import in_each
+from concoord_ray.client_on_ray.ensemble_connection import (
     ask,
     ask_any,
     check_has_members,
@@ -40,9 +43,6 @@ from concoord_ray.caller.ensemble_connection import (
     in_cluster,
     stand_in,
 )
-from concoord_ray.client.call_sites import own_site
-from concoord_ray.client.pagination import all_uses, list_all
-from concoord_ray.client.sharded_families import in_each
 from concoord_ray.cluster import actors, environment, gcs
 from concoord_ray.cluster.gcs import NameRecord, Plan, Run
 from concoord_ray.cluster.initial_snapshot import retry_missing_code
@@ -69,10 +69,9 @@ from concoord_ray.protocol.commands import (
     ObjectInfo,
     Resume,
 )
-from concoord_ray.protocol.families import other_list
+from concoord_ray.protocol.family_keys import other_list
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import are_related
-from concoord_ray.protocol.releases import RELEASE
 from concoord_ray.protocol.reports import (
     ListedObject,
     ObjectReport,
@@ -83,6 +82,7 @@ from concoord_ray.protocol.reports import (
     decode_uses,
     decode_wait_graph,
 )
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.ray_private.worker import is_forked, is_worker
 from concoord_ray.runtime.methods import OnClass, method_flags
 from concoord_ray.runtime.typed import Family, Typed

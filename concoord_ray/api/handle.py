@@ -20,17 +20,6 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
-from concoord_ray.caller.ensemble_connection import (
-    EnsembleConnection,
-    connection_to,
-    connections,
-    find_connection,
-    handled,
-    stand_in,
-)
-from concoord_ray.caller.object_refs import start_for_ref
-from concoord_ray.caller.ref_arguments import RefArguments
-from concoord_ray.caller.reference_counting import CountedReference
 from concoord_ray.client import calls
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.calls import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall, current_owner, sent_arguments
@@ -40,6 +29,17 @@ from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import KeyIterator
 from concoord_ray.client.sharded_families import in_each
+from concoord_ray.client_on_ray.ensemble_connection import (
+    EnsembleConnection,
+    connection_to,
+    connections,
+    find_connection,
+    handled,
+    stand_in,
+)
+from concoord_ray.client_on_ray.object_refs import start_for_ref
+from concoord_ray.client_on_ray.ref_arguments import RefArguments
+from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling import actor_handles
@@ -48,9 +48,9 @@ from concoord_ray.pickling.opaque_values import make_values_opaque
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.families import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
-from concoord_ray.protocol.releases import addition_in
+from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.ray_private.worker import own_job
 from concoord_ray.runtime.methods import OPERATORS, no_method

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.caller.ensemble_connection import connection_to, connections, find_relay
+from concoord_ray.client_on_ray.ensemble_connection import connection_to, connections, find_relay
 from concoord_ray.cluster import actors, archive_requests, gcs, placement
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Observed
@@ -19,7 +19,7 @@ from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad, Sizes
 from concoord_ray.protocol.reports import with_defaults_for_old_pickles
 from concoord_ray.ray_private.self_test import untested_release
-from concoord_ray.roles.limits import limit_warnings
+from concoord_ray.roles.limit_warnings import limit_warnings
 from concoord_ray.roles.member_directory import ArchiveReport, MemberReport, gateway_index
 from concoord_ray.roles.slow_log import advice_on
 

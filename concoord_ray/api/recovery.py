@@ -34,8 +34,8 @@ from concoord_ray.api.resizing import shut_down_error
 from concoord_ray.api.restore_sources import backup_writer, checked_source, checked_time, read_source
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import NO_STATE, RunInfo
-from concoord_ray.caller.ensemble_connection import check_has_members, connection_to, detach
 from concoord_ray.client.call_sites import own_site
+from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to, detach
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.gcs import Plan, Rescued, Run
 from concoord_ray.cluster.initial_snapshot import (
@@ -49,8 +49,8 @@ from concoord_ray.cluster.initial_snapshot import (
     unobserved,
 )
 from concoord_ray.cluster.members import await_nodes, build, destroy
-from concoord_ray.cluster.restart import find_in_temp_dirs, find_replaced, find_saved
 from concoord_ray.cluster.settings import config_of, with_environment
+from concoord_ray.cluster.start_from_disks import find_in_temp_dirs, find_replaced, find_saved
 from concoord_ray.config import Config
 from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
 from concoord_ray.disk.log_files import LogFiles
@@ -70,7 +70,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects, Lookup, ObjectInfo, Reinstate, Resume
 from concoord_ray.protocol.decoding import decode_outline
-from concoord_ray.protocol.families import home_of, split_name
+from concoord_ray.protocol.family_keys import home_of, split_name
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.protocol.log_segments import Segment

@@ -15,8 +15,8 @@ import ray
 
 from concoord_ray.api.health import EnsembleStatus, gather_status
 from concoord_ray.archive.ownership import Reason, holds_up_drain
-from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.client import Client
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors, environment, gcs, placement
 from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending

@@ -26,7 +26,7 @@ from Cryptodome.PublicKey import ECC
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.manifest import Successor
-from concoord_ray.protocol.releases import RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.version_compatibility import RELEASE, UNNAMED, is_older
 
 logger = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
-from concoord_ray.protocol.releases import LAST_RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, UNNAMED, is_older
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16

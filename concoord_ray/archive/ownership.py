@@ -42,7 +42,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.releases import RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 
 
 class OwnershipState(str, enum.Enum):

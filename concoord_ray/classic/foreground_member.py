@@ -50,13 +50,13 @@ from concoord_ray.api.decorator import replicated
 from concoord_ray.api.ensemble import shutdown
 from concoord_ray.api.health import gather_status
 from concoord_ray.api.resizing import resize
-from concoord_ray.caller.ensemble_connection import EnsembleConnection, ask, connection_to
-from concoord_ray.caller.ray_connection import connect, find_cluster
 from concoord_ray.classic.addresses import DEFAULT_PORT
 from concoord_ray.classic.endpoints import Listing
 from concoord_ray.classic.join_ticket import TOKEN_VARIABLE, Endpoint, Ticket, fetch_ticket, known_token
 from concoord_ray.classic.private_files import create_token, private_directory
 from concoord_ray.classic.user_classes import load_class
+from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, ask, connection_to
+from concoord_ray.client_on_ray.ray_connection import connect, find_cluster
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.gcs import Phase, Plan
 from concoord_ray.cluster.settings import config_of

@@ -37,7 +37,7 @@ from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject,
 from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
-from concoord_ray.protocol.releases import addition_in
+from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.roles.member_directory import Directory
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.signatures import longest_wait_s

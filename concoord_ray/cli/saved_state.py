@@ -17,8 +17,16 @@ from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextC
 from concoord_ray.api import recovery, restore_sources
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.archive.listing import Contents, list_archives
-from concoord_ray.caller.ray_connection import connect
-from concoord_ray.cli.operate import AddCommand, add_command, add_options, add_timeout, columns, existing_plan, show
+from concoord_ray.cli.operator_commands import (
+    AddCommand,
+    add_command,
+    add_options,
+    add_timeout,
+    columns,
+    existing_plan,
+    show,
+)
+from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.initial_snapshot import OnProgress
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError

@@ -8,8 +8,8 @@ from typing import Any
 from concoord_ray import objects
 from concoord_ray.api import ensemble, shipped
 from concoord_ray.api.decorator import upgrade
-from concoord_ray.caller.ray_connection import connect
 from concoord_ray.classic.user_classes import load_class, load_function
+from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError
 from concoord_ray.runtime.safe_repr import text_of
 

@@ -29,8 +29,8 @@ from typing_extensions import override
 
 from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus
-from concoord_ray.caller.ray_connection import connect
-from concoord_ray.cli.operate import add_limit, existing_plan, status_as_plain
+from concoord_ray.cli.operator_commands import add_limit, existing_plan, status_as_plain
+from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.gcs import LoggedEvent, find_events
 from concoord_ray.errors import ConfigurationError
 

@@ -5,13 +5,14 @@
 - ``call_order``: keeps calls in the order in which they were made. ``held_calls``: those that wait for ``ObjectRef``s.
 - ``client``: the thread that runs ``call_tracker``, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
-- ``session``: request numbers, leader tracking and retries, without I/O. ``leader_client`` connects that to replicas.
+- ``session``: request numbers, leader tracking and retries, without I/O. ``leader_connection`` connects that to
+  replicas.
 - ``context_managers``: ``with`` statements and grants. ``current_grant``: the block and job that a call comes from.
 - ``watch``: the iterator over an object's changes.
 - ``pagination``: reads the lists of objects and holders, page by page.
 - ``sharded_families``: runs an operation on each shard of a family that spreads over several ensembles.
 - ``call_sites``: finds the line of the user's code that makes a call.
-- ``output``: shows what the called methods have printed.
+- ``printed_text_display``: shows what the called methods have printed.
 - ``tracing``: a call's span in an OpenTelemetry trace.
 - ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 
@@ -40,8 +41,8 @@ it, which differ in the record's ``on_end`` and in what cancels them:
 
 **A ref**, as from ``sem.acquire.remote()``, goes like this:
 
-1. ``caller.object_refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing. If a
-   permit is free, the reply arrives meanwhile, and the caller gets a ref that has its value already.
+1. ``client_on_ray.object_refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing.
+   If a permit is free, the reply arrives meanwhile, and the caller gets a ref that has its value already.
 2. Otherwise the replicas park the call, which stays ``SENT``. The process starts the Ray task ``collect`` on its node's
    gateway, and returns that task's ref. The task only waits; the gateway never sees the call.
 3. Somebody's ``release`` grants the permit, and the leader replies: ``ANSWERED``. The process posts the reply to the

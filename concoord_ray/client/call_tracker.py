@@ -51,7 +51,7 @@ from concoord_ray.client.calls import (
 )
 from concoord_ray.client.gateway import GatewayClient
 from concoord_ray.client.held_calls import HeldCalls
-from concoord_ray.client.leader_client import LeaderClient
+from concoord_ray.client.leader_connection import LeaderClient
 from concoord_ray.client.session import ClientSession, Ending, Failed, Key
 from concoord_ray.errors import (
     LOST_BY,
@@ -72,6 +72,7 @@ from concoord_ray.errors import (
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.client_messages import Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import (
     OWN,
     PLAIN,
@@ -94,8 +95,7 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.lineage import is_recovery
-from concoord_ray.protocol.messages import Kept, Read, Reply, Request
-from concoord_ray.protocol.releases import is_older
+from concoord_ray.protocol.version_compatibility import is_older
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 

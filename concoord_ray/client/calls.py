@@ -29,6 +29,7 @@ from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_t
 from concoord_ray.pickling.opaque_values import decode_result, make_arguments_opaque
 from concoord_ray.pickling.values import encode_arguments, mentions_objects
 from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     PLAIN,
     REFUSED,
@@ -46,7 +47,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.deliveries import receipt_of
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.wire import Result
 
 if TYPE_CHECKING:
@@ -390,7 +390,7 @@ def for_reader(result: Result, token: object = None) -> Any:
 
     A pickled value or an error is wrapped in ``Encoded``, so that only the process that reads the ref decodes it.
 
-    ``token`` keeps the unnamed objects in the result alive (see ``caller.reference_counting``).
+    ``token`` keeps the unnamed objects in the result alive (see ``client_on_ray.reference_counting``).
     """
     if result.outcome is PLAIN:
         return decode_plain(result.payload)

@@ -38,15 +38,15 @@ from concoord_ray.client.calls import (
     is_resident,
 )
 from concoord_ray.client.fast_path import FastPath, in_background
-from concoord_ray.client.output import Printer
+from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.session import Failed
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Command, ObjectInfo, SetLease
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 

@@ -29,8 +29,8 @@ from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.frames import pack_length
 from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
 from concoord_ray.paxos.messages import Member
+from concoord_ray.protocol.client_messages import Burst, Busy, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import REFUSED, Entry
-from concoord_ray.protocol.messages import Burst, Busy, NotLeader, Read, Reply, Request
 from concoord_ray.roles.wire import decode, encode
 from concoord_ray.thread_pool import is_exit_error
 

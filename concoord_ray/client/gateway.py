@@ -29,15 +29,15 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.client.calls import PendingCall, for_reader, has_handles, portable
-from concoord_ray.client.leader_client import LeaderClient
+from concoord_ray.client.leader_connection import LeaderClient
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, is_here
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Reply, Request
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
-from concoord_ray.protocol.messages import Reply, Request
 from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index
-from concoord_ray.roles.messaging import Messenger
+from concoord_ray.roles.messenger import Messenger
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
 
 logger = logging.getLogger(__name__)

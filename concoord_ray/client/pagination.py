@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from concoord_ray.client.client import Client
 from concoord_ray.client.sharded_families import ShardsReached
 from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
-from concoord_ray.protocol.families import key_of
+from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.runtime.typed import Keys
 
 if TYPE_CHECKING:

@@ -46,6 +46,18 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, FrameTooLarge, OtherVersion, OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.protocol.client_messages import (
+    Busy,
+    HeldUp,
+    KeepAlive,
+    Kept,
+    Leading,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+    ServiceMessage,
+)
 from concoord_ray.protocol.commands import (
     DEFERRED,
     OUT_OF_ORDER,
@@ -58,19 +70,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.intervals import Intervals
-from concoord_ray.protocol.messages import (
-    Busy,
-    HeldUp,
-    KeepAlive,
-    Kept,
-    Leading,
-    NotLeader,
-    Read,
-    Reply,
-    Request,
-    ServiceMessage,
-)
-from concoord_ray.protocol.releases import RELEASE, is_older, refusal_of
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older, refusal_of
 
 #: Number of probes before a leader counts as silent.
 _PROBES = 10

@@ -15,9 +15,9 @@ from opentelemetry import trace
 from concoord_ray.client.session import Ending
 from concoord_ray.errors import CallCancelled
 from concoord_ray.pickling.exceptions import error_summary
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Create, ObjectInfo, Outcome, decode_refusal
-from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.releases import RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 
 
 class CallSpan:

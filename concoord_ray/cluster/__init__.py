@@ -7,7 +7,7 @@ archive. ``ended_jobs`` tells it which jobs have ended.
 **A start** goes like this:
 
 1. ``api.ensemble.init`` looks the ensemble's name up in the GCS (``gcs``) and, with storage, asks what the nodes'
-   disks have (``restart``). With an archive, ``handover.controller`` decides how the run begins.
+   disks have (``start_from_disks``). With an archive, ``handover.controller`` decides how the run begins.
 2. ``members`` creates the placement groups and the actors, and decides the first view by put-if-absent. A job with a
    ``runtime_env`` leaves their creation to the reconciler (``environment``).
 3. The replicas elect a leader, and the client opens its session.

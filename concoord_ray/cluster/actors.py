@@ -60,7 +60,7 @@ from concoord_ray.roles.member_directory import (
     ProcessInfo,
     gateway_index,
 )
-from concoord_ray.roles.messaging import exit_broken
+from concoord_ray.roles.messenger import exit_broken
 from concoord_ray.roles.wire import WITH_RECEIPT, Result
 
 if TYPE_CHECKING:
@@ -402,7 +402,7 @@ class RoleActor:
         host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
         reservation, ports = reserve(host, _allowed_ports(decoded.config))  # As early as possible.
 
-        from concoord_ray.cluster.monitoring import EventRecorder, report_starvation  # noqa: PLC0415
+        from concoord_ray.cluster.metrics_export import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
         from concoord_ray.roles.process_priority import raise_priority  # noqa: PLC0415
@@ -442,7 +442,7 @@ class RoleActor:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        from concoord_ray.cluster.monitoring import Exporter, keep_trimming, report_start, with_limits  # noqa: PLC0415
+        from concoord_ray.cluster.metrics_export import Exporter, keep_trimming, report_start, with_limits  # noqa: PLC0415
 
         try:
             role = _class_of(boot.role)(boot, process, self._discovery)
@@ -655,7 +655,8 @@ class GatewayActor(RoleActor):
         """Return the result of one call, as the value of this task's ObjectRef.
 
         The call is identified by the id of this task, because an argument would cost a quarter of a Ray call. For the
-        same reason the task's name says whether it has a second ObjectRef, the receipt (``caller.gateway_refs``).
+        same reason the task's name says whether it has a second ObjectRef, the receipt
+        (``client_on_ray.gateway_refs``).
         """
         gateway = await self._gateway()
         value = await gateway.collect(str(self._context.get_task_id()))

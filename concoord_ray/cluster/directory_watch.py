@@ -14,7 +14,7 @@ from concoord_ray.cluster.placement import Layout
 from concoord_ray.net.sockets import ServerThread
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.member_directory import MemberReport
-from concoord_ray.roles.messaging import MessageHandler, Messenger
+from concoord_ray.roles.messenger import MessageHandler, Messenger
 
 
 class DirectoryWatch(MessageHandler):

@@ -11,7 +11,7 @@ they get just enough of the job's environment to import that job's package.
 from __future__ import annotations
 
 import functools
-import importlib
+import importlib.util
 import logging
 import os
 import subprocess
@@ -29,7 +29,7 @@ from concoord_ray.cluster.gcs import NAMESPACE, Plan, check_own_release, find_cu
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
-from concoord_ray.protocol.releases import RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
 from concoord_ray.ray_private.worker import is_ray_client, is_worker, worker_id
 
@@ -68,7 +68,10 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
 
     def try_import() -> str:  # A local function is sent by value.
         try:
-            found = importlib.import_module("concoord_ray.protocol.releases").RELEASE
+            # Release 0.4.0 has its number in a module of another name.
+            is_older = importlib.util.find_spec("concoord_ray.protocol.releases") is not None
+            module = "releases" if is_older else "version_compatibility"
+            found = importlib.import_module(f"concoord_ray.protocol.{module}").RELEASE
             importlib.import_module("concoord_ray.roles.replica")
         except ImportError as error:
             return str(error)

@@ -21,7 +21,7 @@ The name also passes from one run directly to the next (``succeed``): in a resta
 changes its ownership state. These runs have the same ``first_run_id``.
 
 During a restart two runs have members, so a second record has the one **beside** the current run. That is first the
-next run, whose members wait, and then the former run, whose members have the state (``api.restarting``).
+next run, whose members wait, and then the former run, whose members have the state (``api.restart_members``).
 
 A caller or gateway of another release may change the record too, and drops the fields that it does not know. So a run's
 release and settings are also under a key of their own, which only the run's release writes (``_Origin``).
@@ -46,7 +46,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Role, View, ordinal_of
-from concoord_ray.protocol.releases import LAST_RELEASE, RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED, is_older
 from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport

@@ -21,9 +21,9 @@ from concoord_ray.cluster.gcs import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListMissingCode, Resume
-from concoord_ray.protocol.releases import LAST_RELEASE
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 
 if TYPE_CHECKING:
     from concoord_ray.client.client import Client

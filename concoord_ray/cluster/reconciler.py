@@ -31,15 +31,22 @@ from concoord_ray.cluster import actors, gcs, placement
 from concoord_ray.cluster.directory_watch import DirectoryWatch
 from concoord_ray.cluster.ended_jobs import keep_reporting
 from concoord_ray.cluster.gcs import Phase, Plan
-from concoord_ray.cluster.monitoring import EventRecorder, Exporter
+from concoord_ray.cluster.metrics_export import EventRecorder, Exporter
 from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
-from concoord_ray.cluster.restart import find_homes
+from concoord_ray.cluster.start_from_disks import find_homes
 from concoord_ray.logs import ProcessLog
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.roles.member_directory import Boot
-from concoord_ray.roles.metrics import MEMBERS_DOWN, NODE_FAILURES_TOLERATED, STAYS_ON_HEAD, EventKind, Meter, log_event
+from concoord_ray.roles.metric_definitions import (
+    MEMBERS_DOWN,
+    NODE_FAILURES_TOLERATED,
+    STAYS_ON_HEAD,
+    EventKind,
+    Meter,
+    log_event,
+)
 from concoord_ray.roles.process_priority import raise_priority
 
 logger = logging.getLogger(__name__)

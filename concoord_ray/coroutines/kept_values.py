@@ -27,8 +27,8 @@ from concoord_ray.coroutines.frames import Frame, arguments_of, function_of, has
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, current
-from concoord_ray.runtime.limits import or_nothing
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
 _BUDGET = 100
 

@@ -27,7 +27,7 @@ from concoord_ray.errors import CallCancelled, Overloaded
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current, entered
-from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 #: The most tasks of one object. Tasks that each start two more would otherwise take all memory.

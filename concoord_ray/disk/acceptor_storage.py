@@ -41,7 +41,7 @@ from concoord_ray.disk.sqlite_votes import DATABASE_NAME, read_database
 from concoord_ray.disk.vote_log import LogContents, VoteLog, frame_of, read_log, segment_paths
 from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.paxos.messages import Ballot, Record, Role, Truncated, View, following_view
-from concoord_ray.protocol.older_logs import OlderLog
+from concoord_ray.protocol.older_saved_state import OlderLog
 
 #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
 _GROWTH_BYTES = 1 << 20

@@ -25,9 +25,9 @@ A method that is only slow is found by sampling the marker at each tick (``roles
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
 replica has passed, the leader makes way for that one (``replication.leadership_transfer``).
 
-**A method that leaves another state than the leader's** is found by the digests in the log (``state_machine.digests``),
-and repaired by a copy of that state (``replication.anti_entropy``). If a small object differs again, such copies follow
-all its calls (``replication.state_copies``).
+**A method that leaves another state than the leader's** is found by the digests in the log
+(``state_machine.divergence_checks``), and repaired by a copy of that state (``replication.anti_entropy``). If a small
+object differs again, such copies follow all its calls (``replication.uncommitted_copies``).
 
 **Clocks and random numbers** are the same on every replica:
 

@@ -24,8 +24,8 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.executor.captured_stdout import capture_output
 from concoord_ray.executor.handler import RequestHandler
-from concoord_ray.executor.output import capture_output
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.executor.side_effects import warn_of_side_effects
 from concoord_ray.net.frames import FrameParser, Payload, frames

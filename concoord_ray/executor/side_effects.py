@@ -3,8 +3,8 @@
 Every replica does that, and does it again in a replay. The decorator reads only the user's own code, so an audit hook
 (PEP 578) watches what happens. It misses native code that asks the operating system itself.
 
-The warning goes to the caller like anything that the method prints (``protocol.output``), so it shows once, and not for
-each replica. It changes neither the state nor the result.
+The warning goes to the caller like anything that the method prints (``protocol.printed_text``), so it shows once, and
+not for each replica. It changes neither the state nor the result.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.releases import RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import MemberReport
 from concoord_ray.thread_pool import ThreadPool

@@ -43,7 +43,7 @@ from concoord_ray.archive.ownership import (
     WithdrawRequest,
     next_step,
 )
-from concoord_ray.caller.ensemble_connection import connection_to
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.cluster.initial_snapshot import (
@@ -54,10 +54,10 @@ from concoord_ray.cluster.initial_snapshot import (
     unloaded,
     unobserved,
 )
-from concoord_ray.cluster.monitoring import EventRecorder
+from concoord_ray.cluster.metrics_export import EventRecorder
 from concoord_ray.cluster.reconciler import create_on_head
-from concoord_ray.cluster.restart import find_replaced
 from concoord_ray.cluster.settings import for_restart
+from concoord_ray.cluster.start_from_disks import find_replaced
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.handover import claiming
@@ -67,12 +67,12 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.older_logs import needs_older_log
-from concoord_ray.protocol.releases import LAST_RELEASE, RELEASE, is_older
+from concoord_ray.protocol.older_saved_state import needs_older_log
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, is_older
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import Boot
-from concoord_ray.roles.metrics import EventKind, log_event
+from concoord_ray.roles.metric_definitions import EventKind, log_event
 from concoord_ray.roles.process_priority import raise_priority
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from concoord_ray.archive import ownership
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, Reason, Source
-from concoord_ray.caller.ensemble_connection import detach
+from concoord_ray.client_on_ray.ensemble_connection import detach
 from concoord_ray.cluster import actors, archive_requests, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost

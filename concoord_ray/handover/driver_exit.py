@@ -19,7 +19,7 @@ from collections.abc import Iterator
 import ray
 
 from concoord_ray.archive.manifest import ManifestKind
-from concoord_ray.caller.ensemble_connection import connections, detach
+from concoord_ray.client_on_ray.ensemble_connection import connections, detach
 from concoord_ray.cluster import actors, archive_requests, gcs
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.settings import variable_of

@@ -11,12 +11,12 @@ from typing_extensions import override
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import Manifest, Successor
 from concoord_ray.archive.ownership import DesiredState, Facts, Reason, Writing
-from concoord_ray.caller.ensemble_connection import cluster_label, connection_to
 from concoord_ray.client.pagination import all_uses
+from concoord_ray.client_on_ray.ensemble_connection import cluster_label, connection_to
 from concoord_ray.cluster import archive_requests, gcs
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
-from concoord_ray.cluster.restart import find_data
+from concoord_ray.cluster.start_from_disks import find_data
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.handover import claiming
@@ -24,8 +24,8 @@ from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
-from concoord_ray.protocol.releases import RELEASE, is_older
 from concoord_ray.protocol.reports import Uses, decode_uses
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 from concoord_ray.ray_private.cluster import draining_nodes
 from concoord_ray.roles.member_directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool

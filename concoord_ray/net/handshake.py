@@ -44,7 +44,8 @@ from concoord_ray.paxos.messages import Member, Role
 # Identities and addresses.
 
 
-#: The protocol that callers and gateways speak. It stays, since their messages only grow (``protocol.releases``).
+#: The protocol that callers and gateways speak. It stays, since their messages only grow
+#: (``protocol.version_compatibility``).
 PROTOCOL_VERSION = 3
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
 MEMBER_PROTOCOL = 5

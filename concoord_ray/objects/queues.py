@@ -33,7 +33,6 @@ from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Waiter, current
-from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.methods import (
     blocking,
     gives_back,
@@ -42,6 +41,7 @@ from concoord_ray.runtime.methods import (
     takes,
     undoable,
 )
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 

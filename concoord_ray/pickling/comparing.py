@@ -42,8 +42,8 @@ from concoord_ray.pickling.code_versions import goes_by_value, name_of
 from concoord_ray.pickling.digest import COLLECTIONS, PLAIN, Instead, TypeInfo, Walk, WholeWalk, is_iterator, spread
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.runtime.context import CallContext
-from concoord_ray.runtime.limits import is_out_of_memory, or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
 
 #: A budget that no value exhausts.
 WHOLE = 1 << 60

@@ -23,8 +23,8 @@ from typing_extensions import override
 
 from concoord_ray.pickling import random_generators
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.runtime.limits import is_out_of_memory, or_nothing
 from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
 
 #: The number of characters of a text that cost one unit of the budget.
 CHARACTERS_PER_UNIT = 64

@@ -22,8 +22,8 @@ import msgspec
 
 from concoord_ray.pickling.tracebacks import format_traceback
 from concoord_ray.pickling.values import decode, encode, rebuild_error, why_unreadable
-from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 #: These descriptors read and set an exception's attributes directly, even if a user's class overrides them.
 _ARGS: Any = vars(BaseException)["args"]

@@ -37,8 +37,8 @@ from concoord_ray.pickling.values import SENT_WITH_CLASS, CodePickler, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.runtime.limits import or_nothing
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
 _OURS = __name__.partition(".")[0] + "."
 #: The search for a part that cannot be unpickled goes so deep, and tries so many parts at each level.

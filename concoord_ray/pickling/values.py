@@ -79,7 +79,7 @@ from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
-from concoord_ray.protocol.families import FamilyKey
+from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.methods import without_additions

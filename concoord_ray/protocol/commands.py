@@ -19,7 +19,7 @@ import msgspec
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.families import FamilyKey
+from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -30,7 +30,7 @@ BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
 #: record.
 OUTSIDE_LOG = -1
 #: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
-#: another (``protocol.older_logs``). It is also the number of the format of all that a release stores.
+#: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
 RULES_VERSION = 5
 ENTROPY_BYTES = 32
 
@@ -160,7 +160,7 @@ class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: For each other object that has drawn fencing tokens in the slot: the counter before each draw.
     tokens: dict[int, list[int]]
     size_bytes: int
-    #: Only ``state_machine.state_copies`` reads this. A piece has the part from ``offset`` on.
+    #: Only ``state_machine.replication_by_state`` reads this. A piece has the part from ``offset`` on.
     data: bytes
     offset: int = 0
 
@@ -499,7 +499,7 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     text: str
     #: A hash of the call's arguments, which is the same for equal arguments in every process.
     fingerprint: bytes
-    #: Unused. The records of callers only grow (``protocol.releases``).
+    #: Unused. The records of callers only grow (``protocol.version_compatibility``).
     former: bytes | None = None
     second_former: bytes | None = None
 

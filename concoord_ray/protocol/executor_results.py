@@ -8,9 +8,9 @@ from concoord_ray.errors import (
     FrameTooLarge,
 )
 from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import FaultRecord, Quarantine, SlotDigests, StateCopy
-from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.output import LooseOutput
+from concoord_ray.protocol.printed_text import LooseOutput
 
 
 class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
@@ -110,7 +110,8 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     audited: list[tuple[int, int, str]] = []
     #: The objects that have just been found to have replied otherwise than the leader's.
     other_replies: tuple[int, ...] = ()
-    #: All differences from the leader's states that the log lacks yet: see ``state_machine.digests.differences``.
+    #: All differences from the leader's states that the log lacks yet: see
+    #: ``state_machine.divergence_checks.differences``.
     differences: tuple[FaultRecord, ...] = ()
     #: The large objects that have waited longest for a repair, as (object id, size).
     unrepaired: tuple[tuple[int, int], ...] = ()

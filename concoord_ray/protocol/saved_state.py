@@ -16,7 +16,7 @@ from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.commands import RULES_VERSION, Batch, FaultRecord, SlotDigests, StateCopy, encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.older_logs import OlderLog, needs_older_log, too_old
+from concoord_ray.protocol.older_saved_state import OlderLog, needs_older_log, too_old
 from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of, header
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.

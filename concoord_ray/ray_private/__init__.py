@@ -9,7 +9,8 @@ name: by public names, or by reporting that it cannot do the work. Elsewhere ruf
 (``TID251``), and ``tests/package/test_house.py`` refuses private attributes of Ray's public objects.
 
 To add a capability: look the name up with ``find`` at each use, never at import; fall back under
-``except signs_of_change()``; and give it a trial, and a way to break it in ``tests/integration/test_ray_private.py``.
+``except signs_of_change()``; and give it a trial, and a way to break it in
+``tests/integration/compatibility/test_ray_private.py``.
 """
 
 from __future__ import annotations

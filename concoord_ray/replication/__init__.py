@@ -7,7 +7,7 @@
 2. Every replica passes the decided slots to its executor (``roles.supervisor``), where ``state_machine``
    executes them in order. ``tables.object_table`` calls the method, and ``tables.sessions`` remembers the reply.
 3. The leader replies. A blocking method parks its call instead (``runtime.waiting``), and a later command answers it.
-   If the object is replicated by state, the reply first waits for a second slot, with a copy (``state_copies``).
+   If the object is replicated by state, the reply first waits for a second slot, with a copy (``uncommitted_copies``).
 
 A **read**, such as a ``@readonly`` call, needs no slot: the leader confirms with a majority that it still leads, and
 then reads. A command above 256 kB is attached to its messages instead of being copied into them
@@ -18,7 +18,7 @@ then reads. A command above 256 kB is attached to its messages instead of being 
 - ``client.calls.Window``: a process's calls in flight, and the bytes of their arguments.
 - ``service.Backlog``: the commands that the leader has accepted and not yet executed.
 - ``service.Readings``: the reads that the leader has not yet answered.
-- ``roles.messaging.PeerSender``: large values on their way to one member.
+- ``roles.messenger.PeerSender``: large values on their way to one member.
 - ``state_machine.calls.Calls.crowded``: the replies that a session has not yet acknowledged.
 - ``roles.replica.Replies``: the replies on their way to one client.
 """

@@ -1,11 +1,11 @@
 """Keep a replica's objects equal to the leader's, by digests, repairs and copies (Rules R25 to R31). It does no I/O.
 
 1. The leader logs digests of its replies and states (``DigestLog``), and every executor checks its own against them
-   (``state_machine.digests``).
+   (``state_machine.divergence_checks``).
 2. A follower that differs goes on executing, and tells the leader, again and again until the log has dealt with it.
 3. The leader has an object examined if only its answer has differed, and repaired if its state has (``repairs``).
 4. A repair is a copy of the leader's state, like those that follow each call of an object that is replicated by state
-   (``state_copies``).
+   (``uncommitted_copies``).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord, SlotDigests, may_be_repaired
 from concoord_ray.protocol.executor_results import Applied, Differences, Divergence
 from concoord_ray.replication.repairs import Examinations, Repairs
-from concoord_ray.replication.state_copies import Copies
+from concoord_ray.replication.uncommitted_copies import Copies
 
 logger = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from math import inf
 
 from concoord_ray.protocol.commands import FaultRecord
-from concoord_ray.protocol.state_copies import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
+from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 
 #: Repairs of large objects take at most this share of the time, and so do repeated examinations.
 SHARE = 0.05

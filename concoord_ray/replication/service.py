@@ -39,6 +39,20 @@ from concoord_ray.paxos.messages import (
     SnapshotPull,
 )
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.client_messages import (
+    Busy,
+    HandingOver,
+    HeldUp,
+    KeepAlive,
+    Kept,
+    Leading,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+    ServiceMessage,
+    ShowOutput,
+)
 from concoord_ray.protocol.commands import (
     ENTROPY_BYTES,
     Batch,
@@ -54,24 +68,10 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.executor_results import Applied, Differences, too_large
 from concoord_ray.protocol.fencing_tokens import token_floor
-from concoord_ray.protocol.messages import (
-    Busy,
-    HandingOver,
-    HeldUp,
-    KeepAlive,
-    Kept,
-    Leading,
-    NotLeader,
-    Read,
-    Reply,
-    Request,
-    ServiceMessage,
-    ShowOutput,
-)
-from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
-from concoord_ray.replication.output import OutputRelay
+from concoord_ray.replication.printed_text_forwarding import OutputRelay
 from concoord_ray.replication.snapshot_transfer import StateKeeping, StateMessage
 
 #: The encoded size of an entry without its command and acks, and the size of each ack.

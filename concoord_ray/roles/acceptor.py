@@ -30,8 +30,8 @@ from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
 from concoord_ray.roles.member_directory import Boot, Discovery, MemberReport, ProcessInfo
-from concoord_ray.roles.messaging import MessageHandler, Messenger, PeerSender, begin_again_if_free
-from concoord_ray.roles.metrics import SYNC_DURATION, Meter
+from concoord_ray.roles.messenger import MessageHandler, Messenger, PeerSender, begin_again_if_free
+from concoord_ray.roles.metric_definitions import SYNC_DURATION, Meter
 from concoord_ray.roles.wire import WireMessage
 
 logger = logging.getLogger(__name__)

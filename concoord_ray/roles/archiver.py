@@ -27,12 +27,12 @@ from concoord_ray.disk.files import directory_of, write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.releases import RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.replication.service import Service
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
-from concoord_ray.roles.messaging import Messenger
-from concoord_ray.roles.metrics import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
+from concoord_ray.roles.messenger import Messenger
+from concoord_ray.roles.metric_definitions import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
 
 #: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
 _PRUNE_INTERVAL_S = 3600.0

@@ -22,7 +22,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad, Sizes
-from concoord_ray.protocol.releases import UNNAMED
+from concoord_ray.protocol.version_compatibility import UNNAMED
 
 _LATE_S = 10.0
 

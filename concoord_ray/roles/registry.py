@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messaging import SILENT_AFTER_S, MessageHandler, Messenger, exit_broken
+from concoord_ray.roles.messenger import SILENT_AFTER_S, MessageHandler, Messenger, exit_broken
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)

@@ -16,16 +16,16 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import BEFORE_ENTRIES, FaultKind, FaultRecord, Reading, has_raised
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState, value_with
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.member_directory import Boot
-from concoord_ray.roles.messaging import FailStop
+from concoord_ray.roles.messenger import FailStop
 from concoord_ray.roles.supervisor import Supervisor
 
 _TICK_INTERVAL_S = 0.02

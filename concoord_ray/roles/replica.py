@@ -35,9 +35,9 @@ from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.client_messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied, Differences, Sizes, Usage
-from concoord_ray.protocol.messages import HandingOver, KeepAlive, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.service import Service, ToClient
@@ -46,16 +46,16 @@ from concoord_ray.roles.archiver import Archiver, send_to_successor
 from concoord_ray.roles.log_writer import StoredLog
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
 from concoord_ray.roles.memory_monitor import MemoryUse
-from concoord_ray.roles.messaging import (
+from concoord_ray.roles.messenger import (
     FailStop,
     MessageHandler,
     Messenger,
     PeerSender,
     begin_again_if_free,
 )
-from concoord_ray.roles.metrics import Meter
-from concoord_ray.roles.monitor import ReplicaMonitor
-from concoord_ray.roles.output import write_output
+from concoord_ray.roles.metric_definitions import Meter
+from concoord_ray.roles.replica_telemetry import ReplicaMonitor
+from concoord_ray.roles.stream_writer import write_output
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.roles.wire import URGENT, WireMessage, encode, in_bursts
 

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     BEFORE_ENTRIES,
     OUTSIDE_LOG,
@@ -56,14 +57,13 @@ from concoord_ray.protocol.executor_messages import (
     Saved,
 )
 from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryGrowth, MemoryUse
-from concoord_ray.roles.messaging import FailStop
+from concoord_ray.roles.messenger import FailStop
 from concoord_ray.roles.slow_log import SlowLog
 
 logger = logging.getLogger(__name__)

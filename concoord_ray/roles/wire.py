@@ -29,9 +29,7 @@ from concoord_ray.paxos.messages import (
     SnapshotPull,
     TakeOver,
 )
-from concoord_ray.protocol.commands import LARGE_BYTES, FaultRecord, Outcome
-from concoord_ray.protocol.executor_results import Differences
-from concoord_ray.protocol.messages import (
+from concoord_ray.protocol.client_messages import (
     Burst,
     Busy,
     HandingOver,
@@ -46,6 +44,8 @@ from concoord_ray.protocol.messages import (
     ServiceMessage,
     ShowOutput,
 )
+from concoord_ray.protocol.commands import LARGE_BYTES, FaultRecord, Outcome
+from concoord_ray.protocol.executor_results import Differences
 from concoord_ray.roles.member_directory import AskDirectory, Directory, Moved, Report
 
 
@@ -88,7 +88,7 @@ class RefUpdate(msgspec.Struct, frozen=True, array_like=True, tag=45, tag_field=
     resolved: list[str]
 
 
-#: The name of a gateway's ``collect`` task that returns a receipt too (``caller.gateway_refs``).
+#: The name of a gateway's ``collect`` task that returns a receipt too (``client_on_ray.gateway_refs``).
 WITH_RECEIPT = "collect_with_receipt"
 
 
@@ -99,7 +99,7 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
     leader: Member | None = None
     #: That replica's announcement.
     leading: Leading | None = None
-    #: Whether its tasks can return receipts (``caller.gateway_refs``). Those of release 0.4.0 cannot.
+    #: Whether its tasks can return receipts (``client_on_ray.gateway_refs``). Those of release 0.4.0 cannot.
     has_receipts: bool = False
 
 

@@ -10,6 +10,6 @@
    takes deliveries back, and a grant's ``ttl`` ends (``objects.expiries``).
 
 Every duration is measured in this **ensemble time**. Wall time is only a label, which may jump either way
-(``protocol.clocks``). ``roles.monitor`` reports a jump, and the archive records it (``archive.timeline``), so that
-``archive.point_in_time`` finds the one state of a moment or refuses.
+(``protocol.clocks``). ``roles.replica_telemetry`` reports a jump, and the archive records it (``archive.timeline``), so
+that ``archive.point_in_time`` finds the one state of a moment or refuses.
 """

@@ -21,7 +21,7 @@ from typing_extensions import override
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, CallKey
-from concoord_ray.protocol.families import key_of
+from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.tags import stored
 
 #: The ``CallContext.stage`` in which values are unpickled.

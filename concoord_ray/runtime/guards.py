@@ -12,7 +12,7 @@ from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter
-from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import WaitQueue
 
 

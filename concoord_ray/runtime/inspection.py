@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from itertools import chain
 
 from concoord_ray.protocol.callers import CallSite
-from concoord_ray.protocol.families import shortened
+from concoord_ray.protocol.family_keys import shortened
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.runtime.context import Held, Primitive, Waiter, current
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from concoord_ray.runtime.limits import is_out_of_memory
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 #: A number that no other live object has. Users' objects and classes are told apart by identity, because comparing or
 #: hashing them may run user code. The builtin ``id`` is several times as slow in an executor: it calls the audit hook.

@@ -5,7 +5,7 @@ Each module imports only from those below it:
 - ``state_machine``: executes slots, and passes each command to its handler.
 - ``audit``: describes deletions, upgrades and the like for the leader's log.
 - ``reads``: answers reads, which do not enter the log.
-- ``state_copies``: makes and takes the copies of groups that are replicated by state.
+- ``replication_by_state``: makes and takes the copies of groups that are replicated by state.
 - ``idempotent_calls``: executes a call with an idempotency key once.
 - ``families``: creates the objects for the keys that a command needs.
 - ``lifecycle``: creates, upgrades and deletes objects.
@@ -14,7 +14,7 @@ Each module imports only from those below it:
 - ``quarantine_modes``: suspends an object or freezes a whole group, and undoes that.
 - ``snapshot``: turns the state into bytes, and back.
 - ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
-- ``digests``: decides which objects the replicas compare, and finds where this one differs from the leader.
+- ``divergence_checks``: decides which objects the replicas compare, and finds where this one differs from the leader.
 - ``state``: declares the state that all of these work on.
 - ``tables``: the parts of the state, such as objects, their code, and sessions.
 """

@@ -18,7 +18,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current, entered
 from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.digests import note_run
+from concoord_ray.state_machine.divergence_checks import note_run
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import run

@@ -32,6 +32,7 @@ from concoord_ray.errors import (
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
 from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
@@ -50,18 +51,17 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied, Expiry
-from concoord_ray.protocol.families import IDLE_TTL
-from concoord_ray.protocol.messages import Reply
-from concoord_ray.protocol.output import Printed
+from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.printed_text import Printed
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.guards import has_run
-from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import memo_keeping
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED, Raised, Shared
-from concoord_ray.state_machine.digests import may_differ, note_run, own_digests
-from concoord_ray.state_machine.output import OutputBuffer
+from concoord_ray.state_machine.divergence_checks import may_differ, note_run, own_digests
+from concoord_ray.state_machine.printed_text_buffer import OutputBuffer
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, TableEffects, object_id_of

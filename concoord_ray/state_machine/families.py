@@ -1,6 +1,6 @@
 """Give each key of a family its object: create it for the first command that needs it, and drop it when it is as new.
 
-The object for a key is an ordinary named object (``protocol.families``). A command lists the keys that it needs, for
+The object for a key is an ordinary named object (``protocol.family_keys``). A command lists the keys that it needs, for
 its target and for the handles in its arguments, and the missing objects are created just before it executes.
 
 Invariants:
@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from concoord_ray.errors import NoSuchObject, ObjectExists
 from concoord_ray.protocol.commands import Command, Create, FaultKind
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.families import FamilyKey, keyed_name
+from concoord_ray.protocol.family_keys import FamilyKey, keyed_name
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.digests import note_run
+from concoord_ray.state_machine.divergence_checks import note_run
 from concoord_ray.state_machine.lifecycle import Lifecycle
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.tables.groups import Record

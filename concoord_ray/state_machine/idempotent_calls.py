@@ -25,7 +25,7 @@ from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.digests import note_run
+from concoord_ray.state_machine.divergence_checks import note_run
 from concoord_ray.state_machine.quarantine_modes import keep_release
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.state_machine.tables.object_table import FAMILY_METHODS, raised, refuse, run, value

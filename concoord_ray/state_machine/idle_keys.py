@@ -12,12 +12,12 @@ object goes eight rounds after that. It goes between two slots, so each call fin
 from __future__ import annotations
 
 from concoord_ray.config import Config
-from concoord_ray.protocol.families import FamilyKey
+from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.runtime.context import Waiter
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.lifecycle import Lifecycle
-from concoord_ray.state_machine.tables.families import Rounds
+from concoord_ray.state_machine.tables.family_records import Rounds
 from concoord_ray.state_machine.tables.groups import object_id_of
 
 _ROUNDS_PER_TTL = 8

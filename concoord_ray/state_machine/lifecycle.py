@@ -37,13 +37,13 @@ from concoord_ray.protocol.commands import (
     Upgrade,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
-from concoord_ray.protocol.families import LONGEST_NAME, other_list, split_name
+from concoord_ray.protocol.family_keys import LONGEST_NAME, other_list, split_name
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.async_calls import carry_over
 from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.digests import note_run, notes
+from concoord_ray.state_machine.divergence_checks import note_run, notes
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.quarantine_modes import is_suspended
 from concoord_ray.state_machine.tables.groups import Record, object_id_of

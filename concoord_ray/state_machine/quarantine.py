@@ -48,15 +48,15 @@ from concoord_ray.protocol.commands import (
     has_raised,
     is_repaired,
 )
+from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.families import split_name
-from concoord_ray.protocol.state_copies import CopyChain, CopyPlan
+from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.digests import differences, note_run
+from concoord_ray.state_machine.divergence_checks import differences, note_run
 from concoord_ray.state_machine.quarantine_modes import (
     adopt,
     freeze,

@@ -30,7 +30,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, FaultKind, FaultRecord, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import ObjectSize, Sizes
-from concoord_ray.protocol.families import keyed_name
+from concoord_ray.protocol.family_keys import keyed_name
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import (
     SnapshotFailed,
@@ -40,8 +40,8 @@ from concoord_ray.protocol.snapshots import (
     split_header,
 )
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import identity, summary_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.state import ReplicatedState, StoredState, TargetKey
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from concoord_ray.state_machine.tables.groups import (

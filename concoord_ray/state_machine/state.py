@@ -23,7 +23,7 @@ from concoord_ray.protocol.commands import Batch, FaultRecord, HandleRef, Outcom
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Waiter
 from concoord_ray.state_machine.tables.deadlines import Deadlines
-from concoord_ray.state_machine.tables.families import Rounds
+from concoord_ray.state_machine.tables.family_records import Rounds
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Stub
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
@@ -121,7 +121,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     #: The checksum of the last copy.
     last_copy: bytes = b""
 
-    # These are about one replica's execution, and go wherever a snapshot of it goes (``state_machine.digests``).
+    # These are about one replica's execution, and go wherever a snapshot of it goes
+    # (``state_machine.divergence_checks``).
     #: By slot, the digests that the leader has yet to log.
     unchecked: dict[int, OwnDigests] = {}
     #: By object id: its first reply that has differed from the leader's since their states last agreed; and the first

@@ -33,6 +33,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.clocks import TICK_NS, Clocks
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
@@ -76,17 +77,16 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
+from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
-from concoord_ray.protocol.state_copies import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
-from concoord_ray.runtime.limits import even_stack
+from concoord_ray.runtime.stack_and_memory_limits import even_stack
 from concoord_ray.runtime.waiting import PARKED
-from concoord_ray.state_machine import digests, snapshot
+from concoord_ray.state_machine import divergence_checks, snapshot
 from concoord_ray.state_machine.async_calls import run_callbacks
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.state_machine.calls import Calls, as_reply
@@ -97,8 +97,8 @@ from concoord_ray.state_machine.lifecycle import Lifecycle
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, unreadable_fault
 from concoord_ray.state_machine.quarantine_modes import freeze, keep_release
 from concoord_ray.state_machine.reads import answer_read, uses_of_session
+from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.state_copies import StateCopies
 from concoord_ray.state_machine.tables.group_data import saving
 from concoord_ray.state_machine.tables.object_table import ObjectTable, raised, refuse, run, value
 from concoord_ray.state_machine.tables.sessions import Answer, Session
@@ -258,7 +258,7 @@ class StateMachine:
             state.stop_sign = batch.stop_sign
         state.next_slot = slot + 1
         for logged in batch.digests:
-            digests.check(state, logged, calls.applied)
+            divergence_checks.check(state, logged, calls.applied)
         samples_all = not state.next_slot % self._config.digest_interval_slots
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
@@ -290,7 +290,7 @@ class StateMachine:
         if calls.output.is_used:
             applied.output = calls.output.end_job()
         if state.other_states:
-            applied.differences = digests.differences(state)
+            applied.differences = divergence_checks.differences(state)
         if state.unrepaired:
             applied.unrepaired = tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
@@ -339,7 +339,7 @@ class StateMachine:
         self.calls.marker.entry = AFTER_ENTRIES
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.calls):
-            digests.digest_states(state, batch, self.calls.applied, samples_all=samples_all)
+            divergence_checks.digest_states(state, batch, self.calls.applied, samples_all=samples_all)
         if samples_all:
             state.other_replies = {each: it for each, it in state.other_replies.items() if state.objects.info(each)}
 
@@ -629,7 +629,7 @@ class StateMachine:
             snapshot.load(state, calls, skip)
         calls.applied.quarantined = self.quarantined
         calls.applied.digests = [each.digests for each in state.unchecked.values()]
-        calls.applied.notes = digests.notes(state)
+        calls.applied.notes = divergence_checks.notes(state)
         calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
 

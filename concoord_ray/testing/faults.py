@@ -9,7 +9,7 @@ import ray
 
 from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.caller.ensemble_connection import connection_to
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from concoord_ray.errors import CallTimeout
 from concoord_ray.paxos.messages import Role

@@ -24,8 +24,8 @@ from concoord_ray.client.client import Client
 from concoord_ray.client.session import Failed
 from concoord_ray.errors import CallCancelled
 from concoord_ray.pickling.exceptions import as_cause, error_text
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import MethodFlag, Outcome
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.replica import InProcessReplica

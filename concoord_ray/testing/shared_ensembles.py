@@ -12,8 +12,8 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, import_time_handles
-from concoord_ray.caller.ensemble_connection import connection_to, detach
 from concoord_ray.client.pagination import list_all
+from concoord_ray.client_on_ray.ensemble_connection import connection_to, detach
 from concoord_ray.cluster import gcs, settings
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject

@@ -19,14 +19,14 @@ import ray
 import uvloop
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.client import Hints
-from concoord_ray.client.leader_client import LeaderClient
+from concoord_ray.client.leader_connection import LeaderClient
 from concoord_ray.client.session import ClientSession, Ending
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
+from concoord_ray.protocol.client_messages import Kept, Request
 from concoord_ray.protocol.commands import Call
-from concoord_ray.protocol.messages import Kept, Request
 from concoord_ray.testing import Faults
 from tests.integration.machines import with_descendants
 from tests.integration.waiting import until

@@ -11,7 +11,7 @@ from typing import Any
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import connection_to
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from tests.bench.measure import Row, Samples, rows
 from tests.integration.machines import with_descendants

@@ -1,4 +1,4 @@
-"""Client bundles, which run in a Python without packages. For server bundles see ``tests.integration.test_bundles``."""
+"""Client bundles, which run in a Python without packages. The integration tests try server bundles."""
 
 from __future__ import annotations
 

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.caller import ray_connection
 from concoord_ray.classic import foreground_member
 from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.cli import main
+from concoord_ray.client_on_ray import ray_connection
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import LogReceiver
 from concoord_ray.objects import Counter
@@ -150,7 +150,7 @@ def test_wrong_tls_settings_are_reported_before_ray_tries_them(
 def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     own: dict[str, bool] = {}
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
-    monkeypatch.setattr("concoord_ray.caller.ray_connection.cluster_address", lambda _: "192.0.2.1:1")
+    monkeypatch.setattr("concoord_ray.client_on_ray.ray_connection.cluster_address", lambda _: "192.0.2.1:1")
     monkeypatch.setattr(ray_connection, "_check_that_somebody_listens", lambda _: None)
     monkeypatch.setattr(ray_connection, "own_clusters", lambda: own)
     with pytest.raises(ConfigurationError, match=r"no node of yours.*--address 192\.0\.2\.1:1"):

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cli import make_parser, operate
+from concoord_ray.cli import make_parser, operator_commands
 
 Run = Callable[..., str]
 
@@ -25,7 +25,7 @@ def run(concoord_local: object, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         assert options.run(options) == 0
         return capsys.readouterr().out
 
-    monkeypatch.setattr(operate, "connect", lambda _: None)
+    monkeypatch.setattr(operator_commands, "connect", lambda _: None)
     return run
 
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from concoord_ray.client.session import ACKNOWLEDGE_INTERVAL_S, ClientSession
+from concoord_ray.protocol.client_messages import Busy, KeepAlive, Leading, NotLeader, Request
 from concoord_ray.protocol.commands import Acknowledge, Cancel
 from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.protocol.intervals import Intervals
-from concoord_ray.protocol.messages import Busy, KeepAlive, Leading, NotLeader, Request
 from tests.client.test_session import CONFIG, commands, reply, sent, session
 
 

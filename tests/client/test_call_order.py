@@ -12,6 +12,7 @@ from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.held_calls import allows_out_of_order
 from concoord_ray.errors import CallTimeout, Overloaded, QuorumLost
 from concoord_ray.objects import Counter, Lock, Map, Queue
+from concoord_ray.protocol.client_messages import Busy, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import (
     DEFERRED,
     OUT_OF_ORDER,
@@ -27,8 +28,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.protocol.messages import Busy, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from tests.client.test_call_tracker import SESSION, Process

@@ -16,8 +16,8 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import CallTimeout, ConcoordError, SessionExpired
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, ListObjects, MethodFlag, Outcome, encode_plain
-from concoord_ray.protocol.messages import Reply
 from tests.support.local import local_ensemble
 from tests.support.roles import NoDiscovery, boot
 

@@ -26,8 +26,8 @@ from concoord_ray.net.frames import FrameParser, frame
 from concoord_ray.net.handshake import ConnectorHandshake
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.client_messages import Burst, Busy, Leading, NotLeader, Reply, ServiceMessage
 from concoord_ray.protocol.commands import Entry, MethodFlag, Outcome
-from concoord_ray.protocol.messages import Burst, Busy, Leading, NotLeader, Reply, ServiceMessage
 from concoord_ray.roles.wire import encode
 from tests.integration.waiting import until
 from tests.state_machine.log import calling

@@ -18,8 +18,8 @@ from concoord_ray.client.session import Failed
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Leading, NotLeader, Reply, Request
 from concoord_ray.protocol.commands import PLAIN, Entry, MethodFlag, Outcome, encode_plain
-from concoord_ray.protocol.messages import Leading, NotLeader, Reply, Request
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
 from tests.client.test_call_tracker import Process, acquire

@@ -13,8 +13,8 @@ import pytest
 from concoord_ray.client import call_tracker
 from concoord_ray.client.calls import PARKS, PendingCall
 from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.protocol.client_messages import HeldUp
 from concoord_ray.protocol.commands import Cancel, EndWait
-from concoord_ray.protocol.messages import HeldUp
 from tests.client.test_call_tracker import Process, acquire
 from tests.support.roles import Sent
 

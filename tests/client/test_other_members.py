@@ -11,7 +11,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PeerIdentity
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects
-from concoord_ray.roles import messaging
+from concoord_ray.roles import messenger
 from tests.support.members import PATIENCE_S, members
 
 
@@ -22,7 +22,7 @@ def test_a_client_of_another_version_is_told_just_that(
     version: dict[str, object], text: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with members(quorum_timeout_s=600.0) as ensemble:
-        monkeypatch.setattr(messaging, "PeerIdentity", functools.partial(PeerIdentity, **version))  # type: ignore[arg-type]
+        monkeypatch.setattr(messenger, "PeerIdentity", functools.partial(PeerIdentity, **version))  # type: ignore[arg-type]
         client = Client(ensemble.boot(Role.CLIENT, 0), ensemble, "of another version")
         client.start()
         try:

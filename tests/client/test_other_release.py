@@ -6,10 +6,10 @@ import pytest
 
 from concoord_ray.client.calls import GIVES_BACK, PendingCall
 from concoord_ray.errors import OtherVersion, OutcomeUnknown
-from concoord_ray.protocol import releases
+from concoord_ray.protocol import version_compatibility
+from concoord_ray.protocol.client_messages import Leading, NotLeader
 from concoord_ray.protocol.commands import About, Call, CallKey, Command, Delete, Flush, Help, ObjectInfo
-from concoord_ray.protocol.messages import Leading, NotLeader
-from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE, Addition, addition_in, is_older
+from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE, Addition, addition_in, is_older
 from tests.client.test_call_tracker import Process
 from tests.support.roles import Sent
 
@@ -26,8 +26,8 @@ NEW: list[Command] = [
 def process(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> Process:
     """A caller whose leader has the last release, if that had lacked a few things."""
     for key in ("Flush", "Delete.is_trial", "CallKey.former", "Map.set(ttl)"):
-        monkeypatch.setitem(releases.ADDITIONS, key, Addition(RELEASE, "The feature"))
-    monkeypatch.setitem(releases.ADDITIONS, "Delete.keeps_name", Addition(RELEASE, ""))
+        monkeypatch.setitem(version_compatibility.ADDITIONS, key, Addition(RELEASE, "The feature"))
+    monkeypatch.setitem(version_compatibility.ADDITIONS, "Delete.keeps_name", Addition(RELEASE, ""))
     return Process(sent)
 
 

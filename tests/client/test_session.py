@@ -7,9 +7,9 @@ import pytest
 from concoord_ray.client.session import Absence, ClientSession, Failed, RequestSender, ToReplica
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Cancel, Entry, OpenSession, Outcome
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 
 CONFIG = Config()
 #: A heartbeat less than the TTL, so that a killed process's locks are released within the TTL.

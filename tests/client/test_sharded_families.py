@@ -15,9 +15,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller.ensemble_connection import connection_to
 from concoord_ray.client.client import Client
 from concoord_ray.client.sharded_families import in_each
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.testing import LocalEnsemble
 

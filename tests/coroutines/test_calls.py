@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.coroutines import frames
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import CallKey, Cancel, CloseSession, Construct, Delete, EndTask
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import readonly, takes, when
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine.calls import Calls

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.pickling.state import without_collections
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.state_machine import async_calls
 from concoord_ray.state_machine.calls import Calls
 from tests.coroutines.programs import N_METHODS, program

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.roles import metrics
+from concoord_ray.roles import metric_definitions as metrics
 from tests.deploy.hosts import ROOT, require
 
 FILES = ROOT / "deploy" / "monitoring"

@@ -20,9 +20,9 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api.ensemble import list_details
 from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_behind_filters
+from tests.integration.calls.test_like_an_actor import ACTORS, CASES, REPLICATED, get, in_task, outcome, pause, waiting
 from tests.integration.drivers import Driver
 from tests.integration.members import await_full_strength, leader
-from tests.integration.test_like_an_actor import ACTORS, CASES, REPLICATED, get, in_task, outcome, pause, waiting
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]

@@ -15,7 +15,7 @@ from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record
 from concoord_ray.roles import acceptor
 from concoord_ray.roles.acceptor import GroupCommit
-from concoord_ray.roles.metrics import SYNC_DURATION
+from concoord_ray.roles.metric_definitions import SYNC_DURATION
 from tests.disk.pieces import START, accepted, accepted_slots, opened, records
 from tests.integration.waiting import until_async
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.cluster.restart import RestartPlan, put_together, scan_disk
+from concoord_ray.cluster.start_from_disks import RestartPlan, put_together, scan_disk
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Promised, Role
 from tests.disk.pieces import HIGH, accepted, flip, last_segment, opened

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.cluster.restart import NO_SNAPSHOT, NodeData, judge, scan_disk
+from concoord_ray.cluster.start_from_disks import NO_SNAPSHOT, NodeData, judge, scan_disk
 from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.paxos.messages import Role
 from tests.disk.pieces import flip

@@ -18,7 +18,7 @@ from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.objects import Condition, Counter, Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects
-from concoord_ray.roles import metrics
+from concoord_ray.roles import metric_definitions
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine import reads
 from tests.integration.waiting import until
@@ -73,7 +73,7 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     assert leader.messenger.own_report().load.methods[0].method == "Slow.wait_for_file"
     load = leader.messenger.own_report().load
     assert (load.objects[0][0], load.callers[0][0]) == (f"Slow, object {slow}", "session 1 (a test)")
-    assert leader.measure().counts[metrics.BUSY, ""] >= 1.0
+    assert leader.measure().counts[metric_definitions.BUSY, ""] >= 1.0
 
 
 def test_a_call_that_was_parked_late_times_out_with_its_usual_result(here: Members) -> None:

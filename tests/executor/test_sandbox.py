@@ -32,6 +32,7 @@ from concoord_ray import objects
 from concoord_ray.executor.sandbox import SANDBOX, Sandbox
 from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.opaque_values import make_opaque
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     ENTROPY_BYTES,
     Batch,
@@ -39,7 +40,6 @@ from concoord_ray.protocol.commands import (
     FaultRecord,
     Resume,
 )
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import current
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.testing import local

@@ -27,7 +27,7 @@ GOLDEN = Path(__file__).with_name("callers.json")
 
 #: The records that callers encode or decode, besides commands and what is inside of these.
 _ENCODED = (
-    "protocol.messages:ServiceMessage protocol.commands:CancelResult",
+    "protocol.client_messages:ServiceMessage protocol.commands:CancelResult",
     "protocol.commands:Refusal protocol.commands:ObjectInfo protocol.commands:MethodFlag",
     "protocol.reports:Uses protocol.reports:SessionUses protocol.reports:WaitGraph protocol.reports:ObjectReport",
     "roles.member_directory:Directory roles.member_directory:AskDirectory roles.member_directory:Moved",
@@ -38,7 +38,7 @@ _ENCODED = (
 #: The classes and functions that pickles between two processes name by their module: those of handles, of the values
 #: of ObjectRefs, and of the arguments and results of our actors.
 _PICKLED = (
-    "api.handle:Handle api.handle:received api.ensemble:Ensemble caller.reference_counting:CountedReference",
+    "api.handle:Handle api.handle:received api.ensemble:Ensemble",
     "client.calls:_decoded client.calls:EncodedError roles.wire:Result protocol.tags:tagged",
     "protocol.commands:Outcome protocol.commands:ObjectInfo protocol.commands:About protocol.commands:Help",
     "protocol.commands:Parameter protocol.commands:Shape protocol.commands:StoredParameter",

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.protocol.releases import ADDITIONS
+from concoord_ray.protocol.version_compatibility import ADDITIONS
 from tests.formats.callers import GOLDEN, description
 
 LAST = json.loads(GOLDEN.read_text(encoding="utf-8"))

@@ -16,7 +16,7 @@ from concoord_ray.disk.files import read_file
 from concoord_ray.pickling.values import decode
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import NOOP, CloseSession, Ended, Lookup
-from concoord_ray.protocol.families import CONTAINS
+from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations

@@ -48,7 +48,7 @@ from concoord_ray.protocol.commands import (
     LinkShards,
     ObjectInfo,
 )
-from concoord_ray.protocol.families import CONFIGURE
+from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened

@@ -15,7 +15,7 @@ import concoord_ray as concoord
 from concoord_ray.archive.join_requests import offer
 from concoord_ray.archive.manifest import Contact, Successor
 from concoord_ray.archive.ownership import DesiredState, Reason
-from concoord_ray.caller.ensemble_connection import connection_to
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import archive_requests
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.config import Config

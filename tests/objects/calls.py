@@ -7,8 +7,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.protocol.callers import BlockId
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Outcome
-from concoord_ray.protocol.messages import Reply
 from tests.state_machine.log import Client, Log, calling, error, refused, result
 from tests.state_machine.restored import AlwaysRestoredLog
 

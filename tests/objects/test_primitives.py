@@ -18,7 +18,7 @@ from concoord_ray.objects import Lock, Queue, RateLimiter, Semaphore, WorkQueue
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
 from concoord_ray.protocol import callers
 from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Entry, encode_message
-from concoord_ray.runtime import limits
+from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DLock, DMultiLock
@@ -231,7 +231,7 @@ def calls_of(executor: StateMachine, batch: bytes) -> int:
         nonlocal calls
         calls += event in ("call", "c_call")
 
-    limits._limit_after.cache_clear()  # Else the count would depend on what earlier calls have cached.
+    stack_and_memory_limits._limit_after.cache_clear()  # Else the count would depend on what earlier calls have cached.
     callers._scope_of.cache_clear()
     gc.disable()  # Finalizers of earlier tests' garbage would count.
     sys.setprofile(count)

@@ -20,6 +20,7 @@ from concoord_ray import objects
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling.digest import digest
 from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
     Batch,
@@ -34,7 +35,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, entered
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.sessions import Answer

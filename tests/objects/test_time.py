@@ -18,7 +18,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Construct, Delete, DescribeObject
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import decode_report
-from concoord_ray.roles.metrics import TIMER_ERRORS
+from concoord_ray.roles.metric_definitions import TIMER_ERRORS
 from tests.objects.calls import RestoredStory, Story
 from tests.state_machine.log import Handle, calling, creation, error, upgrading
 from tests.support.members import PATIENCE_S, members

@@ -31,7 +31,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
     loaded = loaded_by("api.handle")
     assert folders_of(loaded) == {
         "api",
-        "caller",
+        "client_on_ray",
         "client",
         "cluster",
         "coroutines",

@@ -16,7 +16,7 @@ import pytest
 from concoord_ray.classic.private_files import create_token
 from tests.integration.drivers import Driver
 from tests.integration.machines import with_descendants
-from tests.integration.test_tutorial import PROMPT, find_line
+from tests.integration.tools.test_tutorial import PROMPT, find_line
 from tests.integration.waiting import until
 from tests.package.test_documents import ROOT, TEXTS, blocks
 

@@ -33,7 +33,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.objects import Condition, Lock, Queue
 from concoord_ray.pickling.digest import MAX_DEPTH, REACH, digest, spread
-from concoord_ray.runtime import limits
+from concoord_ray.runtime import stack_and_memory_limits
 from tests.state_machine.log import Client, Handle, Log, calling
 
 BUDGET = 100_000
@@ -479,7 +479,7 @@ def test_objects_that_raise_when_pickled_count_by_type(error: type[BaseException
 
 def test_a_memory_error_is_raised_only_without_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     of([1, Raising(MemoryError)])  # The error is the object's own.
-    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    monkeypatch.setattr(stack_and_memory_limits, "has_memory", lambda: False)
     with pytest.raises(MemoryError):
         of([1, Raising(MemoryError)])
 

@@ -14,7 +14,7 @@ import pandas as pd
 import pytest
 
 from concoord_ray.pickling import comparing
-from tests.state_machine.test_digests import Model, faults
+from tests.state_machine.test_divergence_checks import Model, faults
 
 
 def clique(last: int) -> list[Any]:

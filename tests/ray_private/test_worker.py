@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 import ray
 
-from concoord_ray.caller.gateway_refs import new_ref
+from concoord_ray.client_on_ray.gateway_refs import new_ref
 from concoord_ray.ray_private import worker
 
 

@@ -11,10 +11,10 @@ from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.digest import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, StateCopy
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.messages import NotLeader, Read, Reply, Request
 from concoord_ray.replication.anti_entropy import _DIGEST_BYTES, AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot, StateKeeping
 from tests.paxos.pieces import follower, replica, sent
@@ -199,7 +199,7 @@ def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
 
 
 def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.digests._SHORTEST_PAUSE_NS", 1_000_000_000)
+    monkeypatch.setattr("concoord_ray.state_machine.divergence_checks._SHORTEST_PAUSE_NS", 1_000_000_000)
     cluster, client, careless = at_rest()
     service = cluster.leader.service
     for _ in range(3):

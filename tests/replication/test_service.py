@@ -10,11 +10,11 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, encode_message
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.replication import service as service_module
 from concoord_ray.replication.service import ToClient
 from concoord_ray.runtime.context import current, now

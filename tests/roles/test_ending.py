@@ -13,11 +13,11 @@ from concoord_ray.client.client import Client
 from concoord_ray.errors import OutcomeUnknown, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Leading
 from concoord_ray.protocol.commands import Cancel
-from concoord_ray.protocol.messages import Leading
-from concoord_ray.roles import messaging
+from concoord_ray.roles import messenger
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messaging import FailStop, MessageHandler, Messenger
+from concoord_ray.roles.messenger import FailStop, MessageHandler, Messenger
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
 from tests.integration.waiting import until_async
@@ -148,7 +148,7 @@ def ends(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         reasons.append(str(error))
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(messaging, "exit_broken", end)
+    monkeypatch.setattr(messenger, "exit_broken", end)
     return reasons
 
 

@@ -10,11 +10,11 @@ import pytest
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.roles import messaging
+from concoord_ray.roles import messenger
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.member_directory import ProcessInfo
-from concoord_ray.roles.messaging import MessageHandler, Messenger
+from concoord_ray.roles.messenger import MessageHandler, Messenger
 from concoord_ray.roles.registry import RegistryRole
 from tests.integration.waiting import until_async
 from tests.support.roles import boot, process_info
@@ -28,9 +28,9 @@ FORGET_AFTER_S = 1.0
 def impatient() -> Iterator[None]:
     """Shorten the intervals and timeouts."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(messaging, "_REPORT_INTERVAL_S", 0.02)
-        patched.setattr(messaging, "SILENT_AFTER_S", SILENT_AFTER_S)
-        patched.setattr(messaging, "_FORGET_AFTER_S", FORGET_AFTER_S)
+        patched.setattr(messenger, "_REPORT_INTERVAL_S", 0.02)
+        patched.setattr(messenger, "SILENT_AFTER_S", SILENT_AFTER_S)
+        patched.setattr(messenger, "_FORGET_AFTER_S", FORGET_AFTER_S)
         patched.setattr(registry_module, "SILENT_AFTER_S", SILENT_AFTER_S)
         patched.setattr(registry_module, "_PUSH_INTERVAL_S", 0.04)
         patched.setattr(registry_module, "_ASK_INTERVAL_S", 0.2)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     Batch,
     Entry,
@@ -24,7 +25,6 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.replay import replay

@@ -14,8 +14,8 @@ from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.paxos.election import Candidacy
 from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.client_messages import NotLeader, Reply
 from concoord_ray.protocol.commands import NOOP, Outcome
-from concoord_ray.protocol.messages import NotLeader, Reply
 from concoord_ray.replication.service import Service
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.slow_log import SlowLog

@@ -12,9 +12,9 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import BOTTOM, Ballot, Decisions, Heartbeat, Member, P1b, Pong, Role, TakeOver
+from concoord_ray.protocol.client_messages import KeepAlive, Read, Request
 from concoord_ray.protocol.commands import NOOP, Entry
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.messages import KeepAlive, Read, Request
 from concoord_ray.roles.replica import TICK_INTERVAL_S
 from tests.roles.test_replica import ACCEPTORS, CLIENT, replica
 

@@ -11,7 +11,7 @@ from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.replication.snapshot_transfer import Snapshot
-from concoord_ray.roles.messaging import FailStop
+from concoord_ray.roles.messenger import FailStop
 from concoord_ray.roles.replica import SnapshotStore
 from tests.support.roles import boot, process_info
 

@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray.config import Config
+from concoord_ray.protocol.client_messages import Burst, Busy, Leading, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import Entry, Outcome
-from concoord_ray.protocol.messages import Burst, Busy, Leading, Read, Reply, Request, ServiceMessage
 from concoord_ray.roles.wire import decode, encode, in_bursts
 from tests.support.roles import one_by_one
 

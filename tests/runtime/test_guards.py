@@ -9,6 +9,7 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     Acknowledge,
     Call,
@@ -19,7 +20,6 @@ from concoord_ray.protocol.commands import (
     MethodFlag,
     encode_message,
 )
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.threadingobject import DBarrier, DSemaphore
 from tests.state_machine.log import Client, Handle, Log, calling, error, refused, result

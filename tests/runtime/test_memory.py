@@ -8,7 +8,7 @@ import pytest
 
 from concoord_ray.pickling.digest import digest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
-from concoord_ray.runtime import limits
+from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import when
 from tests.state_machine.log import Client, calling, error, no_handles
 
@@ -97,7 +97,7 @@ def test_a_replica_without_free_memory_stops_when_it_encodes_a_reply(
     client: Client, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failing = client.create(Failing)
-    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    monkeypatch.setattr(stack_and_memory_limits, "has_memory", lambda: False)
     with pytest.raises(MemoryError):
         client.ask(calling(failing, method))
 
@@ -107,6 +107,6 @@ def test_a_replica_without_free_memory_stops_when_it_evaluates_a_guard(
 ) -> None:
     glutton = client.create(Glutton)
     client.park(glutton, "eat")
-    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    monkeypatch.setattr(stack_and_memory_limits, "has_memory", lambda: False)
     with pytest.raises(MemoryError):
         client.send(calling(glutton, "grow_hungry"))

@@ -17,8 +17,8 @@ from concoord_ray.client.calls import AWAITS_LOSS, Encoded, EncodedError, Pendin
 from concoord_ray.client.session import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, CloseSession, Command, MethodFlag, Outcome, encode_plain
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.roles.member_directory import Discovery
 from concoord_ray.roles.wire import Result
 from tests.sim.members import Life, boot_of

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from concoord_ray.protocol.commands import Resume
-from concoord_ray.protocol.state_copies import SMALL_COPY_BYTES
+from concoord_ray.protocol.copy_chain import SMALL_COPY_BYTES
 from concoord_ray.runtime.methods import readonly
 from tests.sim.call_history import Raised
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts, Sleep

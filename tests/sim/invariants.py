@@ -39,9 +39,9 @@ from concoord_ray.paxos.messages import (
     following_view,
     ordinal_of,
 )
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, decode_refusal
 from concoord_ray.protocol.decoding import decode_outline
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.state_machine.state import ReplicatedState

@@ -8,7 +8,7 @@ from typing import Any
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
 from concoord_ray.pickling import values
 from concoord_ray.protocol.commands import Call
-from concoord_ray.protocol.families import split_name
+from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.runtime.methods import when
 from tests.sim.threading_workload import CAPACITY, Buffer
 from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep

@@ -41,7 +41,7 @@ from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messaging import Messenger, PeerSender
+from concoord_ray.roles.messenger import Messenger, PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive

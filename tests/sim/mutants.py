@@ -31,7 +31,7 @@ from concoord_ray.paxos.replica import EpochSync, Replica
 from concoord_ray.replication import snapshot_transfer
 from concoord_ray.replication.leadership_transfer import Stall
 from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
-from concoord_ray.roles import messaging
+from concoord_ray.roles import messenger
 from tests.sim import cluster
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
@@ -406,13 +406,13 @@ def _ignores_a_stall(*_: Any) -> None:
 # Large values.
 
 
-@mutant(messaging, "URGENT", Kind.THIN, "Liveness", seeds=20)
+@mutant(messenger, "URGENT", Kind.THIN, "Liveness", seeds=20)
 def _nothing_is_urgent() -> frozenset[type]:
     """Heartbeats queue behind large values."""
     return frozenset()
 
 
-@mutant(messaging.PeerSender, "_may_send", Kind.THIN, "Liveness", seeds=100)
+@mutant(messenger.PeerSender, "_may_send", Kind.THIN, "Liveness", seeds=100)
 def _always_sends(*_: Any) -> bool:
     """A message in flight is sent again."""
     return True

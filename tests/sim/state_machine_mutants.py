@@ -19,16 +19,16 @@ from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.repairs import Repairs
 from concoord_ray.replication.service import Service
-from concoord_ray.replication.state_copies import Copies
+from concoord_ray.replication.uncommitted_copies import Copies
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.state_machine import calls, digests, quarantine, state_copies
+from concoord_ray.state_machine import calls, divergence_checks, quarantine, replication_by_state
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.state_copies import StateCopies
+from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import replication_modes
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
@@ -415,17 +415,17 @@ def _overlooks_calls(*_: Any) -> None:
     """Replicas compare an object only after many slots."""
 
 
-@mutant(digests, "_SHORTEST_PAUSE_NS", Kind.FULL, "ComparedInTime", seeds=20)
+@mutant(divergence_checks, "_SHORTEST_PAUSE_NS", Kind.FULL, "ComparedInTime", seeds=20)
 def _compares_late() -> int:
     """Replicas compare an object too long after a call."""
     return 500_000_000
 
 
-@mutant(digests, "differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
+@mutant(divergence_checks, "differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
 def _blames_replies_alone(original: Any, state: Any) -> Any:
     """Another reply with the same state counts as a difference."""
     for object_id, fault in state.other_replies.items():
-        digests.note_difference(state, object_id, fault.slot)
+        divergence_checks.note_difference(state, object_id, fault.slot)
     return original(state)
 
 
@@ -475,7 +475,7 @@ def _keeps_own_results(*_: Any) -> None:
     """Each replica stores its own result for an idempotency key."""
 
 
-@mutant(state_copies, "_without_none", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20, weekly=False)
+@mutant(replication_by_state, "_without_none", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20, weekly=False)
 def _loses_timers(original: Any, references: Any) -> Any:
     """A copy lacks the timers and timeouts of its group."""
     references.alarms = []

@@ -19,10 +19,10 @@ from concoord_ray.config import Config
 from concoord_ray.paxos import election
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.replication import catching_up, leadership_transfer
 from concoord_ray.roles.executor_process import ExecutorProcess
 from tests.sim.executors import SimulatedExecutor

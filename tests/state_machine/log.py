@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from concoord_ray.pickling import values
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     About,
     Batch,
@@ -29,8 +30,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.families import FamilyKey
-from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.state_machine.state_machine import StateMachine
 

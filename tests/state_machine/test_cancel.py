@@ -8,8 +8,8 @@ import pytest
 
 from concoord_ray import objects
 from concoord_ray.objects import Condition, Counter, Lock, Semaphore
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Cancel, CancelResult, CloseSession, decode_refusal
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import readonly, when
 from concoord_ray.threadingobject import DLock
 from tests.state_machine.log import Client, Log, calling, refused, result

@@ -24,6 +24,7 @@ from concoord_ray.objects import (
     Set,
 )
 from concoord_ray.objects.locks import Lock
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     Acknowledge,
     Batch,
@@ -40,8 +41,7 @@ from concoord_ray.protocol.commands import (
     Resume,
     encode_message,
 )
-from concoord_ray.protocol.families import CONFIGURE, IDLE_TTL
-from concoord_ray.protocol.messages import Reply
+from concoord_ray.protocol.family_keys import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.reports import decode_uses
 from concoord_ray.state_machine.quarantine_modes import freeze
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -11,6 +11,7 @@ import pytest
 from concoord_ray.errors import StorageError
 from concoord_ray.objects import Condition, Counter, Lock, Map, WorkQueue
 from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     Batch,
     Cancel,
@@ -21,7 +22,6 @@ from concoord_ray.protocol.commands import (
     FaultKind,
     FaultRecord,
 )
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import split_header
 from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -14,8 +14,8 @@ import pytest
 
 from concoord_ray.objects import Condition, Lock, Semaphore
 from concoord_ray.protocol import execution_marker, snapshots
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Entry, OpenSession, encode_message
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.state_machine import StateMachine

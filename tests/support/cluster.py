@@ -14,9 +14,9 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import NOOP, Command, Entry
 from concoord_ray.protocol.decoding import decode_outline
-from concoord_ray.protocol.messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.service import Service
 from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSchedule

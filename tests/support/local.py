@@ -16,10 +16,11 @@ import pytest
 from typing_extensions import override
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.caller.reference_counting import CountedReference
-from concoord_ray.client import leader_client
+from concoord_ray.client import leader_connection
 from concoord_ray.client.client import Client
+from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Leading, NotLeader
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
     Command,
@@ -28,8 +29,7 @@ from concoord_ray.protocol.commands import (
     OpenSession,
     encode_message,
 )
-from concoord_ray.protocol.messages import Leading, NotLeader
-from concoord_ray.protocol.releases import OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.testing.replica import InProcessReplica
 from tests.state_machine.log import creation, result
@@ -110,7 +110,7 @@ class LocalEnsemble:
 @contextlib.contextmanager
 def local_ensemble(monkeypatch: pytest.MonkeyPatch, **settings: Any) -> Iterator[LocalEnsemble]:
     """Run an ensemble to which all handles of this process belong."""
-    monkeypatch.setattr(leader_client, "_TICK_INTERVAL_S", 0.002)
+    monkeypatch.setattr(leader_connection, "_TICK_INTERVAL_S", 0.002)
     ensemble = LocalEnsemble(**settings)
     connection = SimpleNamespace(
         client=ensemble.client, plan=SimpleNamespace(name="here", ensemble=ensemble.client.boot.ensemble)

@@ -13,10 +13,10 @@ import pytest
 
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.protocol.messages import Burst
-from concoord_ray.roles import messaging
+from concoord_ray.protocol.client_messages import Burst
+from concoord_ray.roles import messenger
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messaging import Messenger
+from concoord_ray.roles.messenger import Messenger
 from concoord_ray.roles.wire import WireMessage
 from tests.support.tuning import TunedConfig
 
@@ -61,7 +61,7 @@ def no_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(member: Member, error: BaseException) -> NoReturn:
         raise AssertionError(f"{member} is broken: {error!r}") from error
 
-    monkeypatch.setattr(messaging, "exit_broken", fail)
+    monkeypatch.setattr(messenger, "exit_broken", fail)
 
 
 @pytest.fixture

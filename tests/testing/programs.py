@@ -1,7 +1,7 @@
 """Programs that give the same outcome in a local ensemble and on Ray. Each states that outcome.
 
-``test_like_ray.py`` and ``tests/integration/test_local_programs.py`` run them. No program calls ``advance``. A program
-that takes ``call`` runs once for each of the three ways to call.
+``test_like_ray.py`` and ``tests/integration/calls/test_local_programs.py`` run them. No program calls ``advance``. A
+program that takes ``call`` runs once for each of the three ways to call.
 """
 
 from __future__ import annotations

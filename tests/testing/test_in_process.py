@@ -21,7 +21,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.caller import ensemble_connection
+from concoord_ray.client_on_ray import ensemble_connection
 from concoord_ray.pickling.values import imported
 from concoord_ray.testing import LocalEnsemble, in_process, local
 from tests.package.test_documents import ROOT, TEXTS, blocks

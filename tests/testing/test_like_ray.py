@@ -1,6 +1,6 @@
 """Each program in ``programs.py`` has the same outcome in a local ensemble as on Ray.
 
-``tests/integration/test_local_programs.py`` is the half that needs Ray.
+``tests/integration/calls/test_local_programs.py`` is the half that needs Ray.
 """
 
 from __future__ import annotations

@@ -70,9 +70,9 @@ from concoord_ray.runtime.context import (
     entered,
 )
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.limits import deep_stack, or_nothing
 from concoord_ray.runtime.methods import static
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 from concoord_ray.state_machine.tables.user_code import Code, Exports, Library, StoredCode, state_in_code, whole_digest
 

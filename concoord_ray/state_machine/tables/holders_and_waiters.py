@@ -14,12 +14,12 @@ from reprlib import Repr
 from typing import Any
 
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.protocol.families import shortened
+from concoord_ray.protocol.family_keys import shortened
 from concoord_ray.protocol.reports import Contended, ObjectUse, WaitGraph
 from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter
 from concoord_ray.runtime.inspection import holder_report, waiter_report
-from concoord_ray.runtime.limits import is_out_of_memory
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.sessions import Session
 
 #: The maximum number of holders and waiters that one answer lists.

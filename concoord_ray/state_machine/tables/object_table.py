@@ -59,7 +59,7 @@ from concoord_ray.protocol.commands import (
     encode_plain,
 )
 from concoord_ray.protocol.execution_marker import MARKER, mark
-from concoord_ray.protocol.families import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport
 from concoord_ray.runtime.context import (
@@ -71,10 +71,10 @@ from concoord_ray.runtime.context import (
     entered,
     executing,
 )
-from concoord_ray.runtime.limits import deep_stack, is_out_of_memory, or_nothing
 from concoord_ray.runtime.methods import OPERATORS, Guard, completed, guard_of, no_method, with_command
 from concoord_ray.runtime.safe_repr import identity, text_of
-from concoord_ray.state_machine.tables.families import Blueprint
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack, is_out_of_memory, or_nothing
+from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Reader, Writer, saving
 from concoord_ray.state_machine.tables.groups import FIRST_SEARCH, Deleted, Group, Record, TableEffects
 from concoord_ray.state_machine.tables.holders_and_waiters import shown, use

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from concoord_ray.protocol.state_copies import MAX_COPY_BYTES, SMALL_COPY_BYTES
+from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES
 
 
 class Mode(IntEnum):

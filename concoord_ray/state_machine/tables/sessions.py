@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 from concoord_ray.errors import ConcoordError, OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.guards import has_run

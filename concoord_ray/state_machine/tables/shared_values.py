@@ -4,7 +4,7 @@ With ``def __init__(self, items=[])``, ``items = []`` in the class body or ``sel
 has its own list or dict, since it has its own process. Replicated objects share one, as plain Python objects do.
 
 Nothing here is part of the replicated state. Every replica looks, and the warning is output like any other, so it shows
-once (``protocol.output``).
+once (``protocol.printed_text``).
 """
 
 from __future__ import annotations

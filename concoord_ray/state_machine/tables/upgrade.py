@@ -37,7 +37,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
-from concoord_ray.state_machine.tables.families import Blueprint
+from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Reference, Writer, removed_method
 from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Record, Stub
 from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library, whole_digest

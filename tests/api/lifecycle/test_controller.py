@@ -22,7 +22,7 @@ from concoord_ray.handover import claiming, controller, observer
 from concoord_ray.handover.controller import Controller
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.releases import RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.roles.archiver import run_info
 from tests.api.lifecycle.conftest import Cluster, Died, die
 

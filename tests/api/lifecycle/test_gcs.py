@@ -13,14 +13,14 @@ import pytest
 from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
-from concoord_ray.caller.ensemble_connection import connection_to
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.protocol.releases import LAST_RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 from tests.api.lifecycle.conftest import Cluster
 
 pytestmark = pytest.mark.usefixtures("cluster")

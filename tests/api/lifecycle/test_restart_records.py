@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.api import restarting
+from concoord_ray.api import restart_members
 from concoord_ray.cluster import actors, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run
 from tests.api.lifecycle.conftest import Cluster, holder
@@ -18,14 +18,14 @@ from tests.api.lifecycle.conftest import Cluster, holder
 def runs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Plan, Plan]:
     """A run that serves, and the run of a restart that waits beside it."""
     concoord.init("here")
-    old = restarting._serving("here")
-    new = restarting._next_plan(old, {"max_objects": 5, "replicas": None}, new_secret=False)
+    old = restart_members._serving("here")
+    new = restart_members._next_plan(old, {"max_objects": 5, "replicas": None}, new_secret=False)
     assert gcs.replace_beside("here", None, Run(new))
     members.await_members(new, math.inf)
     monkeypatch.setattr(actors, "find_actor", lambda _: None)
-    monkeypatch.setattr(restarting, "_await_leader", lambda *_: None)
-    monkeypatch.setattr(restarting, "_TIDY_S", 0.0)
-    monkeypatch.setattr(restarting, "_LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(restart_members, "_await_leader", lambda *_: None)
+    monkeypatch.setattr(restart_members, "_TIDY_S", 0.0)
+    monkeypatch.setattr(restart_members, "_LOOK_AGAIN_S", 0.0)
     return old.plan, new
 
 
@@ -37,14 +37,14 @@ def test_the_new_run_wins_only_if_it_has_a_view(cluster: Cluster, runs: tuple[Pl
     if last_step == "put aside":
         assert gcs.replace_beside("here", Run(new), gcs.find_run(old))
     elif last_step != "started":
-        restarting._change_places(old, new, lambda run: replace(run, phase=Phase.RUNNING))
+        restart_members._change_places(old, new, lambda run: replace(run, phase=Phase.RUNNING))
         assert gcs.find_valid_view(old) is None, "a replica of the old run that restarts must not serve"
         members.sweep("here")
         assert cluster.runs_of("here") == {old.run_id, new.run_id}
     if last_step == "decided the view":
         gcs.propose_view(new, view)
 
-    restarting._finish_last_restart("here", math.inf)
+    restart_members._finish_last_restart("here", math.inf)
     winner = new if last_step == "decided the view" else old
     assert (holder(), cluster.runs_of("here"), gcs.find_beside("here")) == (winner, {winner.run_id}, None)
     assert gcs.find_valid_view(winner) == view
@@ -61,9 +61,9 @@ def test_only_the_named_settings_change(runs: tuple[Plan, Plan]) -> None:
     old, new = runs
     assert (new.config, new.clients_id) == (replace(old.config, max_objects=5), old.clients_id)
     assert new.generation > old.generation
-    run = restarting._serving("here")
+    run = restart_members._serving("here")
     for refused in ({"archive": "s3://other"}, {"max_frame_bytes": 1 << 20}, {"misspelt": 1}, {"session_ttl_s": 0.1}):
         with pytest.raises(concoord.ConfigurationError, match=next(iter(refused))):
-            restarting._next_plan(run, dict(refused), new_secret=False)
+            restart_members._next_plan(run, dict(refused), new_secret=False)
     with pytest.raises(concoord.OtherVersion, match=r"has release 99\.0\.0"):
-        restarting._next_plan(replace(run, release="99.0.0"), {}, new_secret=False)
+        restart_members._next_plan(replace(run, release="99.0.0"), {}, new_secret=False)

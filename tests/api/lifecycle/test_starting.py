@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.api import ensemble, health
-from concoord_ray.cluster import actors, gcs, restart
+from concoord_ray.cluster import actors, gcs, start_from_disks
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.restart import DiskScan
+from concoord_ray.cluster.start_from_disks import DiskScan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
 from concoord_ray.handover import observer
@@ -40,8 +40,8 @@ def durable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
         view = View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
         return Run(plan, layout=Layout(Size(3, 3), {0: "n", 1: "", 2: ""}), view=view), ""
 
-    monkeypatch.setattr(restart, "_ask_nodes", ask)
-    monkeypatch.setattr(restart, "judge", judge)
+    monkeypatch.setattr(start_from_disks, "_ask_nodes", ask)
+    monkeypatch.setattr(start_from_disks, "judge", judge)
 
 
 def test_a_failed_start_leaves_nothing_behind(cluster: Cluster) -> None:
@@ -206,9 +206,9 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
 @pytest.mark.usefixtures("durable")
 def test_init_looks_for_data_on_the_nodes_that_it_has_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes: dict[str, Node] = {}
-    judge = restart.judge
+    judge = start_from_disks.judge
     monkeypatch.setattr(actors, "find_nodes", lambda *_: nodes)
-    monkeypatch.setattr(restart, "judge", lambda *given: judge(*given) if nodes else (None, ""))
+    monkeypatch.setattr(start_from_disks, "judge", lambda *given: judge(*given) if nodes else (None, ""))
     monkeypatch.setattr(observer, "await_nodes", lambda *_: nodes.update(n=Node("n")))
     assert ensemble.init("here", storage="/x").id == "e" * 32
 

@@ -15,6 +15,7 @@ from concoord_ray.pickling import values
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.values import encode_arguments
 from concoord_ray.protocol.callers import Creator, Scope
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     About,
     Call,
@@ -29,9 +30,8 @@ from concoord_ray.protocol.commands import (
     decode_plain,
     decode_refusal,
 )
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.protocol.reports import ListedObject
-from concoord_ray.runtime import limits
+from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import method_flags, readonly, when
 from concoord_ray.state_machine.tables.object_table import raised, value
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, no_handles, refused, result
@@ -277,7 +277,7 @@ def test_any_number_or_text_can_be_returned(given: Any, client: Client) -> None:
 
 def test_a_replica_without_free_memory_stops_instead_of_answering(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other replicas may have had enough memory."""
-    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    monkeypatch.setattr(stack_and_memory_limits, "has_memory", lambda: False)
     client = Log().open()
     register = client.create(Register)
     with pytest.raises(MemoryError):
@@ -288,7 +288,7 @@ def test_a_replica_without_free_memory_stops_instead_of_answering(monkeypatch: p
 def test_encoding_a_reply_without_free_memory_raises_a_memory_error(
     attempt: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "has_memory", lambda: False)
+    monkeypatch.setattr(stack_and_memory_limits, "has_memory", lambda: False)
     with pytest.raises(MemoryError):
         value(Huge()) if attempt == "result" else raised(ValueError(Huge()))
 

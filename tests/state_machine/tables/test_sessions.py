@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.objects import Counter, Lock, Semaphore
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
     CloseSession,
@@ -18,7 +19,6 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.messages import Reply
 from concoord_ray.runtime.methods import when
 from concoord_ray.threadingobject import DSemaphore
 from tests.state_machine.log import Client, Handle, Log, calling, creation, refused, result

@@ -1,0 +1,56 @@
+"""Start an ensemble that the last release has left on the nodes' disks.
+
+Its acceptors' votes are a log that this release must not execute (``protocol.older_saved_state``). So the members do
+not open those directories. A new run begins with the last snapshot, in directories of its own, and the old ones stay as
+they are, as the way back. The run keeps the ensemble's id and secret, so handles and sessions go on as after any
+shutdown.
+"""
+
+from __future__ import annotations
+
+import time
+
+from msgspec.structs import replace
+
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
+from concoord_ray.cluster import gcs, members
+from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster.initial_snapshot import check_kept_calls, retry_missing_code, unloaded
+from concoord_ray.cluster.start_from_disks import find_last_snapshot
+from concoord_ray.handover.claiming import record_way_back
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.fencing_tokens import next_generation
+
+
+class UpdateFromDisks:
+    """The start of one ensemble from the last release's data."""
+
+    def __init__(self, old: Plan, until_s: float) -> None:
+        """Read the snapshot, and plan the ``run``. This changes nothing. Raises OtherVersion if it does not suffice."""
+        self._found = find_last_snapshot(old)
+        check_kept_calls(self._found.saved, self._found.origin)
+        state = unloaded(self._found.saved).state
+        size = state.size or Size(old.config.acceptors, old.config.replicas)
+        config = replace(old.config, acceptors=size.acceptors, replicas=size.replicas)
+        members.await_nodes(old.name, config, size, until_s)
+        run_id = gcs.new_run_id()
+        plan = Plan(
+            old.name,
+            old.ensemble,
+            old.secret,
+            config,
+            generation=next_generation(time.time(), (old.generation,), state.last_token),
+            run_id=run_id,
+            replaced=(*old.replaced, old.data_name or old.ensemble),
+            data_name=f"{old.ensemble}.{run_id}",
+            is_first=False,
+        )
+        self.run = Run(plan)
+
+    def build(self, until_s: float) -> None:
+        """Start the members of the ``run``, which has the ensemble's name by now."""
+        plan = self.run.plan
+        state = members.build(plan, until_s, self._found.saved)
+        record_way_back(plan, self._found.origin)
+        if state is not None and state.has_quarantines:
+            retry_missing_code(connection_to(plan.name, plan.ensemble, plan.clients_id).client)

@@ -1,0 +1,170 @@
+"""``LeaderClient``, the base of clients and gateways, sends requests to the leader until they are answered."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+
+from typing_extensions import override
+
+from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
+from concoord_ray.errors import OtherVersion
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.client_messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
+from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
+from concoord_ray.roles.messenger import SILENT_AFTER_S, MessageHandler, Messenger
+from concoord_ray.roles.stream_writer import write_output
+from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
+
+_TICK_INTERVAL_S = 0.1
+
+
+class LeaderClient(MessageHandler):
+    """Connects to every replica in the directory, and sends requests to the leader."""
+
+    def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:
+        self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
+        self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
+        #: The advice in errors if no replica can be reached; empty for the usual advice.
+        self.advice = ""
+        #: Shows what replicated code has printed for this process. It must not block the loop.
+        self.show_output: Callable[[bytes], None] = write_output
+        self._replicas: dict[int, Member] = {}
+        #: Messages of the request sender that wait until the connection has room.
+        self._held: deque[ToReplica] = deque()
+
+    @property
+    def leader(self) -> Member | None:
+        """The replica that leads, as far as this process has heard. Any thread may ask."""
+        index = self.requests.leader
+        return None if index is None else self._replicas.get(index)
+
+    async def start(self) -> None:
+        """Begin to connect."""
+        await self.messenger.start()
+
+    async def stop(self) -> None:
+        """Close all connections."""
+        await self.messenger.stop()
+
+    def ended(self, ending: Ending) -> None:
+        """Handle the reply to a request, or the request's failure. Subclasses must implement this."""
+        raise TypeError(f"{type(self).__name__} does not say what to do with {ending!r}")
+
+    def why_unreachable(self) -> Absence:
+        """Return why no replica is connected."""
+        name, directory = self.messenger.boot.name, self.messenger.directory
+        if (refusal := self._other_version()) is not None:
+            return Absence(f"ensemble {name!r} has another version", str(refusal))
+        status = f"concoord.status({name!r})"
+        addresses = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
+        if self.advice:
+            return Absence(f"none of the replicas of ensemble {name!r} can be reached from here", self.advice)
+        if addresses:
+            return Absence(
+                f"none of the replicas of ensemble {name!r} can be reached from here; they were last heard of at "
+                f"{', '.join(addresses)}",
+                f"{status} shows which of them are alive. Check that the network lets this process connect to them, "
+                f"and that its TLS settings are theirs; retry.",
+            )
+        registries = self.messenger.registries_sought()
+        return Absence(
+            f"this process has heard of no replica of ensemble {name!r} at all, since no registry tells it of any: "
+            f"{registries}. Replicas and acceptors may be healthy",
+            f"{status} names the registries' processes and nodes: resume or kill one that hangs, and Ray starts "
+            f"another. Retry then; there is nothing to recover.",
+        )
+
+    def _other_version(self) -> OtherVersion | None:
+        """Return an error if a member refuses this process because of its protocol or Python version, else None."""
+        found = next((each for each in self.messenger.peers.refusals() if isinstance(each, OtherVersion)), None)
+        name = self.messenger.boot.name
+        return None if found is None else OtherVersion(f"This process cannot use the ensemble {name!r}: {found}")
+
+    def kept(self, message: Kept) -> None:
+        """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""
+
+    def handing_over(self, as_of_s: float, now_s: float) -> None:
+        """Handle a sign that a hand-over to another cluster was making progress at ``as_of_s``."""
+        self.requests.leadership.handing_over(as_of_s)
+
+    def perform(self) -> None:
+        """Send what the request sender has queued, and report the calls that ended."""
+        requests = self.requests
+        while requests.outbox or requests.endings:
+            outbox, requests.outbox = requests.outbox, []
+            for each in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
+                index, message = each
+                if type(message) not in URGENT:
+                    self._held.append(each)
+                elif (replica := self._replicas.get(index)) is not None:
+                    self.messenger.send(replica, message)
+            self._send_held()
+            endings, requests.endings = requests.endings, []
+            for ending in endings:
+                self.ended(ending)
+
+    def _send_held(self) -> None:
+        """Send queued messages to the leader until the send buffer is full, and continue when the buffer has room.
+
+        Messages for an earlier leader are dropped, since the request sender has queued them again for the present
+        leader.
+        """
+        held, peers, replica = self._held, self.messenger.peers, self.leader
+        while held:
+            index, message = held[0]
+            if replica is not None and index == replica.index:
+                if not peers.has_room(replica):
+                    peers.when_room(replica, self._send_held)
+                    return
+                self.messenger.send(replica, message)
+            held.popleft()
+
+    @override
+    def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        if source.role is not Role.REPLICA or self._replicas.get(source.index) != source:
+            return
+        now_s = time.monotonic()
+        for message in messages:
+            if type(message) is Kept:
+                self.kept(message)
+            if isinstance(message, (Reply, Leading, NotLeader, Busy, Kept, HeldUp)):
+                self.requests.receive(source.index, message, now_s)
+            elif type(message) is ShowOutput:
+                self.show_output(message.output)
+            elif type(message) is HandingOver:
+                self.handing_over(message.as_of_ns / 1e9, now_s)
+            elif type(message) is Moved:
+                self.requests.leadership.handing_over(now_s)
+                self.messenger.follow(message.registries)
+                break
+        self.perform()
+
+    @override
+    def connected(self, member: Member) -> None:
+        """Register a new connection if it is to a replica. That replica's first message will say whether it leads."""
+        if member.role is Role.REPLICA:
+            self._replicas[member.index] = member
+            self.requests.connected(member.index, time.monotonic())
+            self.perform()
+
+    @override
+    def disconnected(self, member: Member) -> None:
+        if self._replicas.get(member.index) == member and member.role is Role.REPLICA:
+            del self._replicas[member.index]
+            self.requests.disconnected(member.index, time.monotonic())
+            self.perform()
+
+    @override
+    def directory_changed(self, directory: Directory) -> None:
+        self.requests.max_payload_bytes = self.messenger.boot.config.max_payload_bytes  # A restart may raise it.
+        self.messenger.aim(Role.REPLICA, self.messenger.directory.members_of(Role.REPLICA).values())
+
+    @override
+    def tick(self, now_s: float) -> None:
+        if not self._replicas and (refusal := self._other_version()) is not None:
+            self.requests.fail_unsent(refusal)
+        self.requests.tick(now_s)
+        self.messenger.is_leaderless = self.requests.leadership.leaderless_s(now_s) > SILENT_AFTER_S
+        self.perform()

@@ -1,0 +1,110 @@
+"""Replace the ``ObjectRef``s among the arguments of a call that does not block by their values, as Ray does.
+
+If they are all ready, that happens at once, and the call is like any other. Otherwise the call is held back until they
+are (``client.held_calls``). If a ref has an error, the call is not sent, and ends with that error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable
+from typing import Any, cast
+
+import ray
+from msgspec.structs import replace
+
+from concoord_ray.client.calls import PendingCall
+from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
+from concoord_ray.pickling.exceptions import encode_exception
+from concoord_ray.pickling.values import check_ensemble, encode, family_keys
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import Call, CallKey, Outcome
+
+#: Takes the values of the refs. Returns them as they are to be sent, and the call's idempotency key.
+Prepare = Callable[[list[Any]], tuple[list[Any], "CallKey | None"]]
+
+
+class RefArguments:
+    """The refs among the arguments of one call, whose command has a ``Placeholder`` for each."""
+
+    def __init__(
+        self, connection: EnsembleConnection, refs: list[ray.ObjectRef[Any]], handles: list[Any], prepare: Prepare
+    ) -> None:
+        """The handles in the refs' values are appended to ``handles``."""
+        #: Whether the call has its values, or is sure to get them.
+        self.is_used = False
+        self._connection = connection
+        self._refs = refs
+        self._handles = handles
+        self._prepare = prepare
+        #: The error of a ref, or that of pickling a value.
+        self._error: BaseException | None = None
+
+    async def run_async(self, call: PendingCall) -> Any:
+        """Start the call, and await its result. The error of a ref is raised as ``await ref`` would raise it."""
+        try:
+            return await self._connection.client.run_async(call, self._begin)
+        except Exception:
+            if self._error is None:
+                raise
+        raise self._error
+
+    def _begin(self, call: PendingCall) -> None:
+        if self.fill(call):
+            self._connection.client.begin(call)
+        else:
+            self.begin_when_ready(call)
+
+    def fill(self, call: PendingCall) -> bool:
+        """Put the values into the call's command if all refs have one. Return whether they have."""
+        if not self._connection.are_ready(self._refs):
+            return False
+        try:
+            # In an async actor ``ray.get`` would warn that it blocks, although the values are there.
+            is_on_loop = asyncio._get_running_loop() is not None
+            values = [ref.future().result() for ref in self._refs] if is_on_loop else ray.get(self._refs)
+            call.command = self._with_values(call, values)
+        except Exception as error:  # Whatever the task raised, or the pickling of its value.
+            self._error = error
+            return False
+        self.is_used = True
+        return True
+
+    def begin_when_ready(self, call: PendingCall) -> None:
+        """Start a call that ``fill`` has not filled."""
+        client = self._connection.client
+        self.is_used = True
+        if self._error is not None:  # It ends without being held, and so holds back no other call.
+            client.on_loop(client.tracker.complete, call, _as_reply(self._error))
+            return
+        call.lacks_arguments = True
+        client.begin(call)
+        futures = [ref.future() for ref in self._refs]
+        n_futures = len(futures)
+        done = itertools.count(1)
+
+        def complete() -> None:
+            outcome: Call | Reply
+            try:
+                outcome = self._with_values(call, [future.result() for future in futures])
+            except BaseException as error:  # As in ``fill``. No Ctrl-C reaches this thread.
+                self._error = error
+                outcome = _as_reply(error)
+            futures.clear()
+            client.on_loop(client.tracker.complete, call, outcome)
+
+        for future in tuple(futures):
+            future.add_done_callback(lambda _: client.off_loop(complete) if next(done) == n_futures else None)
+
+    def _with_values(self, call: PendingCall, values: list[Any]) -> Call:
+        to_send, key = self._prepare(values)
+        encoded = tuple(encode(value, self._handles) for value in to_send)
+        check_ensemble(self._handles, self._connection.client.boot.name)
+        command = cast("Call", call.command)
+        return replace(command, values=encoded, key=key, family_keys=family_keys(self._handles, command.family_keys))
+
+
+def _as_reply(error: BaseException) -> Reply:
+    cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+    return Reply(0, 0, Outcome.RAISED, encode_exception(cause))

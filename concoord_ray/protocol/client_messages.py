@@ -1,0 +1,125 @@
+"""The messages between clients (or gateways) and replicas. ``roles.wire`` lists them with all other messages."""
+
+from __future__ import annotations
+
+from typing import Union
+
+import msgspec
+
+from concoord_ray.protocol.commands import Entry, Outcome
+from concoord_ray.protocol.version_compatibility import UNNAMED
+
+
+class _ServiceMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
+    """Base of the messages between a client and a replica."""
+
+
+class Request(_ServiceMessage, frozen=True, array_like=True, tag=20):
+    """Client to leader: put this entry into the log. May be sent again, to any leader, any number of times."""
+
+    entry: Entry
+
+
+class Read(_ServiceMessage, frozen=True, array_like=True, tag=21):
+    """Client to leader: answer from linearizable state, without the log. (session, seq) only labels the answer."""
+
+    entry: Entry
+
+
+class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
+    """Client to leader: renew the lease of this session. ``sent_ns`` is on the client's own clock, and is echoed.
+
+    With session 0, which gateways use too, it only asks whether the leader is alive.
+    """
+
+    session: int
+    sent_ns: int
+    #: The client's release, for the status.
+    release: str = UNNAMED
+    #: The shares that are in use of the limits on the client's calls in flight, for the status.
+    limits: dict[str, float] = {}
+
+
+class Kept(_ServiceMessage, frozen=True, array_like=True, tag=27):
+    """Leader to client: the lease of this session was renewed, at some moment after the client sent ``sent_ns``."""
+
+    session: int
+    sent_ns: int
+
+
+class Reply(_ServiceMessage, frozen=True, array_like=True, omit_defaults=True, tag=23):
+    """Replica to client: the outcome of (session, seq)."""
+
+    session: int
+    seq: int
+    outcome: Outcome
+    payload: bytes
+    #: What the call has printed (``protocol.printed_text``).
+    output: bytes = b""
+
+
+class ShowOutput(_ServiceMessage, frozen=True, array_like=True, tag=35):
+    """Leader to client: show what a timer, or a call that still waits, has printed (``protocol.printed_text``)."""
+
+    output: bytes
+
+
+class NotLeader(_ServiceMessage, frozen=True, array_like=True, tag=24):
+    """Replica to client: this replica does not lead; ``leader`` is the index of the probable leader, if known.
+
+    A replica sends this message in answer to a request, and whenever one of the two fields changes. ``has_quorum`` is
+    False when this replica knows no leader and reaches no majority of acceptors.
+    """
+
+    leader: int | None
+    has_quorum: bool
+
+
+class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
+    """Replica to client: this replica leads. Send it every unanswered call."""
+
+    #: The replica's release, and the oldest one whose callers it serves.
+    release: str = UNNAMED
+    oldest_caller: str = UNNAMED
+
+
+class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):
+    """Leader to client: the queue is full and (session, seq) was not accepted. Send it again a little later."""
+
+    session: int
+    seq: int
+
+
+class HeldUp(_ServiceMessage, frozen=True, array_like=True, tag=29):
+    """Leader to client: calls are waiting behind the slow ``method``, which is empty once they no longer are.
+
+    The client names the method in the errors of calls that time out.
+    """
+
+    method: str
+
+
+class HandingOver(_ServiceMessage, frozen=True, array_like=True, tag=31):
+    """Replica to client, in answer to a ``KeepAlive``: the ensemble is passing to another cluster, so be patient.
+
+    The old run serves no more calls. At ``as_of_ns``, on the client's clock, the hand-over was making progress, and the
+    next run had not claimed the archive. So no lease runs out from now until a whole lease after that moment.
+    """
+
+    as_of_ns: int
+
+    @classmethod
+    def answering(cls, probe: KeepAlive, age_s: float) -> HandingOver:
+        """Return the answer of a replica that last knew all this to be true ``age_s`` ago."""
+        return cls(probe.sent_ns - int(age_s * 1e9))
+
+
+class Burst(_ServiceMessage, frozen=True, array_like=True, tag=28):
+    """Small calls, or their replies, in one frame. It means the same as its messages one after another."""
+
+    messages: list[Request | Read | Reply]
+
+
+ServiceMessage = Union[
+    Request, Read, KeepAlive, Kept, Reply, ShowOutput, NotLeader, Leading, Busy, HeldUp, HandingOver, Burst
+]

@@ -1,0 +1,61 @@
+"""A release begins with the last release's snapshot, and never executes its log.
+
+So the rules for commands may change with each release, and no old rule has to be kept for a replay. A restart, a
+hand-over, a shutdown and a backup all end in a snapshot. Only a crash leaves a log that is needed.
+
+After the last snapshot of a shutdown, the leader still logs a few slots before it is killed: they have digests, move
+the clock for timers, or end a session. Nobody is answered from them any more. These slots are left out, and their
+timers fire in the next run.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.errors import OtherVersion
+from concoord_ray.protocol.commands import ExpireSession
+from concoord_ray.protocol.decoding import command_of, decode_batch
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+
+#: A shutdown waits at most so long for the last snapshots. Timers that have gone on for longer show a crash.
+_LONGEST_STOP_NS = 60 * 10**9
+
+
+class OlderLog:
+    """Finds out which slots of an earlier release's log a snapshot must have, so that the rest can be left out."""
+
+    def __init__(self) -> None:
+        self._commands_below = 0
+        #: The ensemble time of each slot that has one.
+        self._stamps: list[tuple[int, int]] = []
+
+    def add(self, slot: int, value: bytes) -> None:
+        """Take note of the value of a slot. Slots may come in any order, and more than once."""
+        batch = decode_batch(value)
+        has_commands = any(type(command_of(entry)) is not ExpireSession for entry in batch.entries)
+        if has_commands or batch.fault_records:
+            self._commands_below = max(self._commands_below, slot + 1)
+        if batch.wall_ns:
+            self._stamps.append((slot, batch.stamp_ns))
+
+    @property
+    def needed_below(self) -> int:
+        """The slot that a snapshot must have reached."""
+        end_ns = max((stamp_ns for _, stamp_ns in self._stamps), default=0)
+        before_the_stop = (slot + 1 for slot, stamp_ns in self._stamps if stamp_ns < end_ns - _LONGEST_STOP_NS)
+        return max(self._commands_below, max(before_the_stop, default=0))
+
+
+def needs_older_log(origin: str) -> OtherVersion:
+    """Return the error for saved state that has calls in an earlier release's log, and in no snapshot."""
+    return _refusal(f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay")
+
+
+def too_old(origin: str) -> OtherVersion:
+    """Return the error for saved state of a release before the last."""
+    return _refusal(f"{origin} was written by a release before {LAST_RELEASE}, whose state {RELEASE} does not read")
+
+
+def _refusal(finding: str) -> OtherVersion:
+    return OtherVersion(
+        f"{finding}. Nothing was changed. First start an ensemble from this state with concoord_ray {LAST_RELEASE}, "
+        f"and stop it there with concoord.shutdown(), or take a concoord.backup(). {RELEASE} reads what either leaves."
+    )

@@ -1,0 +1,45 @@
+"""Output: what user code writes to ``sys.stdout`` and ``sys.stderr``, on its way to the process that shows it.
+
+Every replica executes a method, and a restarted one executes it again, yet the caller should see each line once. So
+what a call prints is part of its reply:
+
+1. ``executor.captured_stdout`` replaces the two streams, and passes what is written to the executing call.
+2. ``state_machine.printed_text_buffer`` collects that until the call is answered. The answer keeps it, so after a
+   failover the next leader's reply has it too.
+3. ``client.printed_text_display`` writes it to the caller's own streams. If the caller is a task or an actor, Ray takes
+   it from there to the driver of its job.
+
+A timer has no reply, and a call that waits has none yet. Their output goes in a message of its own, which the leader
+sends at most once (``replication.printed_text_forwarding``).
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Printed(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Consecutive writes of one object's code to one stream. Output is an encoded list of these."""
+
+    #: The name of the object's class.
+    source: str
+    is_stderr: bool
+    data: bytes
+
+    def lines(self) -> str:
+        """Return the text in whole lines. Each begins with the source, as the lines of a Ray actor do."""
+        text = self.data.decode(errors="backslashreplace").removesuffix("\n")
+        prefix = f"({self.source}) " if self.source else ""
+        return "".join(f"{prefix}{line}\n" for line in text.split("\n"))
+
+
+decode_output = msgspec.msgpack.Decoder(list[Printed]).decode
+
+
+class LooseOutput(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Output that no reply carries."""
+
+    slot: int
+    #: The session whose process should show it; 0 if there is none.
+    session: int
+    output: bytes

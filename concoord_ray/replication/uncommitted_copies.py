@@ -1,0 +1,155 @@
+"""A replica's part in replication by state: its copies that are not committed yet.
+
+An executor that needs a copy which the log does not have makes its own (``state_machine.replication_by_state``). Its
+state is then **uncommitted**. A leader proposes that copy, goes on executing, and holds back the replies that depend on
+it. A follower waits for the leader's copy, and takes that instead. If the leader dies, the next one has its own ready::
+
+    leader      slot 7: a call ─▶ executes, makes a copy ─▶ slot 8: the copy ─▶ decided ─▶ replies
+    follower    slot 7: a call ─▶ executes, makes a copy, waits ──────────────▶ slot 8 ─▶ takes the leader's
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import Reading, StateCopy
+from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
+from concoord_ray.protocol.executor_results import Applied
+
+
+@dataclass(slots=True)
+class _Own:
+    """A copy of this replica's, and what waits until it is committed."""
+
+    copy: StateCopy
+    proposed_bytes: int = 0
+    uncommitted: set[int] = field(default_factory=set)
+    replies: list[Reply] = field(default_factory=list)
+    reads: list[tuple[Reply, Reading]] = field(default_factory=list)
+
+
+class Copies:
+    """The decided copies that one replica's executor may need, and its own uncommitted ones, in order."""
+
+    def __init__(self) -> None:
+        self.chain = CopyChain()
+        #: The executor's next slot, and the checksum of the last copy that its state has.
+        self.next_slot = 0
+        self.last = b""
+        #: Replies that need wait no longer, and reads that have to run again. The service takes them.
+        self.released: list[Reply | Reading] = []
+        self._own: deque[_Own] = deque()
+
+    @property
+    def first_own(self) -> StateCopy | None:
+        """The oldest copy that is not committed."""
+        return self._own[0].copy if self._own else None
+
+    @property
+    def committed_below(self) -> int:
+        """All slots below this one are executed, and their copies committed. It goes into ``Batch.copied_below``."""
+        return min(self._own[0].copy.slot, self.next_slot) if self._own else self.next_slot
+
+    @property
+    def has_unproposed(self) -> bool:
+        """Whether ``take_pieces`` would return any."""
+        return bool(self._own) and self._own[-1].proposed_bytes < self._own[-1].copy.size_bytes
+
+    def has_only(self, slot: int | None) -> bool:
+        """Return whether the copy of this slot is the only one that is not committed."""
+        return len(self._own) == 1 and self._own[0].copy.slot == slot
+
+    def restored(self) -> None:
+        """Forget all copies, because a snapshot replaces the executor's state."""
+        self.chain = CopyChain()
+        self.next_slot = 0
+        self.drop_from(0)
+
+    def plan(self, end_slot: int) -> CopyPlan:
+        """Return the plan for a job that ends before ``end_slot``. After a rollback it may have own copies too."""
+        if self.chain.is_empty and not self._own:  # As for every call, unless some object is replicated by state.
+            return CopyPlan([], self.chain.complete_below)
+        copies = list(self.chain.after(self.last, end_slot))
+        for own in self._own:
+            if own.copy.previous == (copies[-1].checksum if copies else self.last):
+                copies.append(own.copy)
+        complete_below = max(self.chain.complete_below, copies[-1].slot if copies else 0)
+        uncommitted = {object_id for own in self._own for object_id in own.uncommitted}
+        return CopyPlan([each for each in copies if each.slot < end_slot], complete_below, uncommitted)
+
+    def executed(self, applied: Applied) -> None:
+        """Handle the executor's results. Call ``commit`` afterwards."""
+        self.next_slot = applied.next_slot
+        self.last = applied.last_copy
+        if applied.copy is not None:
+            self._own.append(_Own(applied.copy))
+        if self._own:
+            self._own[-1].uncommitted.update(applied.uncommitted)
+            self._own[-1].replies += applied.held
+        elif applied.held:
+            self.released += applied.held
+
+    def hold(self, reply: Reply, reading: Reading) -> None:
+        """Hold back the reply to a read until all copies so far are committed."""
+        if self._own:
+            self._own[-1].reads.append((reply, reading))
+        else:
+            self.released.append(reply)
+
+    def holds_later_read(self, reply: Reply) -> bool:
+        """Return whether a later read of the same session has run first, as it may if this one has asked for the time.
+
+        This reply must then be held too. The client repeats a read that is answered out of turn, but only if the
+        replies show it the order in which the reads have run (Rule R8).
+        """
+        if not (self._own or self.released):
+            return False
+        held = [*self.released, *(other for own in self._own for other, _ in own.reads)]
+        # Reads are numbered from -1 downwards.
+        return any(type(other) is Reply and other.session == reply.session and other.seq < reply.seq for other in held)
+
+    def commit(self) -> tuple[StateCopy, StateCopy | None] | None:
+        """Release what has waited for copies that are committed now.
+
+        If the oldest of the others can no longer be committed, drop them all. Then return that copy, and the one that
+        the log has in its place, if any.
+        """
+        while (own := self.first_own) is not None:
+            decided = next(self.chain.after(own.previous, 0), None)
+            if decided is None and own.slot >= self.chain.complete_below:
+                break
+            if decided is None or decided.checksum != own.checksum:
+                self.drop_from(0)
+                return own, decided
+            committed = self._own.popleft()
+            self.released += (*committed.replies, *(reply for reply, _ in committed.reads))
+        return None
+
+    def drop_from(self, slot: int) -> None:
+        """Drop the own copies from this slot on, with their replies. The reads that have seen them run again."""
+        while self._own and self._own[-1].copy.slot >= slot:
+            self.released += (reading for _, reading in self._own.pop().reads)
+
+    def propose_anew(self) -> None:
+        """Have all own copies proposed from their beginning, because a leadership begins."""
+        for own in self._own:
+            own.proposed_bytes = 0
+
+    def take_pieces(self, piece_bytes: int) -> tuple[StateCopy, ...]:
+        """Return the pieces for the next batch, which have ``piece_bytes`` of data at most."""
+        pieces = []
+        room = piece_bytes
+        for own in self._own:
+            data = own.copy.data[own.proposed_bytes : own.proposed_bytes + piece_bytes]
+            if (room := room - len(data)) < 0:
+                break
+            if data:
+                pieces.append(replace(own.copy, data=data, offset=own.proposed_bytes))
+                own.proposed_bytes += len(data)
+            if own.proposed_bytes < own.copy.size_bytes:
+                break
+        return tuple(pieces)

@@ -1,0 +1,631 @@
+"""Provide what every role needs: connections, the directory, reports to the registries, and ticks.
+
+A role consists of a pure core and a ``Messenger``: the latter receives frames and calls the role; the role steps
+its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
+sends. An error in a step ends the role, see ``FailStop``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+import msgspec
+from msgspec.structs import replace
+from typing_extensions import override
+
+from concoord_ray.errors import StorageBusy, StorageError
+from concoord_ray.net.frames import Payload
+from concoord_ray.net.handshake import Address, PeerIdentity
+from concoord_ray.net.peers import PeerHandler, Peers, Target
+from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
+from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, ordinal_of
+from concoord_ray.protocol.client_messages import Burst
+from concoord_ray.protocol.executor_results import Sizes
+from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.roles.member_directory import (
+    AskDirectory,
+    Boot,
+    Directory,
+    DirectoryCache,
+    Discovery,
+    MemberReport,
+    MembersChanged,
+    ProcessInfo,
+    Report,
+)
+from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode, from_attached, to_payload
+
+logger = logging.getLogger(__name__)
+
+#: The exit status of a role that stopped itself.
+EXIT_BROKEN = 70
+#: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
+AWAY_TICKS = 5
+#: How often a member reports to the registries, and looks for the registries that are not connected.
+_REPORT_INTERVAL_S = 0.5
+#: Once a member has been silent for this long, another process with the same index may replace it, even if its
+#: connection is still open. The silent member's process or node may be paused.
+SILENT_AFTER_S = 2.5
+#: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
+#: registry.
+_FORGET_AFTER_S = 60.0
+_REGISTRY = Role.REGISTRY
+#: How often to check whether another process has unlocked a data directory.
+_LOOK_EVERY_S = 1.0
+
+
+class FailStop:
+    """Ends a role when a step or task of it fails. Not thread-safe.
+
+    A role fails as a whole: an exception in any of its steps or tasks ends it (Schlichting and Schneider, *Fail-Stop
+    Processors*, 1983). A core whose step failed half-way is in an undefined state, and must not be stepped again; a
+    task that failed unnoticed would be awaited forever. An event loop would only log such exceptions. So whatever a
+    loop calls (for a connection, a timer, a finished thread) runs through ``step``, and every task is given to
+    ``watch``.
+    """
+
+    def __init__(self, failed: Callable[[BaseException], None]) -> None:
+        """The function ``failed`` ends the role. It may be called more than once, until the role has ended."""
+        self.fail = failed
+        #: Whether a step has failed, so that no other may run.
+        self.is_half_way = False
+
+    def step(self, step: Callable[..., object], *arguments: Any) -> None:
+        """Run a step of the role, unless an earlier one has failed."""
+        if self.is_half_way:
+            return
+        try:
+            step(*arguments)
+        except Exception as error:
+            self.step_failed(error)
+
+    def step_failed(self, error: Exception) -> None:
+        """End the role because a step has raised."""
+        self.is_half_way = True
+        self.fail(error)
+
+    def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        """End the role if this task fails. Return the task."""
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self.fail(error)
+
+
+async def begin_again_if_free(messenger: Messenger, mine: Path, has_begun: Callable[[], bool]) -> None:
+    """Restart this member if another process unlocks one of the member's data directories.
+
+    The wait ends without a restart once ``has_begun()`` says that the member takes part in the ensemble.
+
+    The member began with the empty directory ``mine``, because another process still had its data open
+    (``disk.files``). Usually a majority of the others adds such a member to the view. But if all members began without
+    their data, there is no such majority, and they need the data in the directories that were in use.
+    """
+    from concoord_ray.disk.files import is_locked, locked_by_others  # noqa: PLC0415  # Clients need no disk.
+
+    busy = await asyncio.to_thread(locked_by_others, mine)
+    while busy and not has_begun():
+        await asyncio.sleep(_LOOK_EVERY_S)
+        free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
+        if free and not has_begun():
+            exit_broken(
+                messenger.me,
+                StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it."),
+            )
+
+
+class MessageHandler:
+    """Base of the roles and clients: the callbacks of their ``Messenger``. By default they ignore its events."""
+
+    messenger: Messenger
+
+    def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Handle the messages of one read from a connection."""
+
+    def connected(self, member: Member) -> None:
+        """Handle an opened connection."""
+
+    def disconnected(self, member: Member) -> None:
+        """Handle a closed connection."""
+
+    def directory_changed(self, directory: Directory) -> None:
+        """Handle a directory that a registry has pushed."""
+
+    def tick(self, now_s: float) -> None:
+        """Check timeouts. Called every ``tick_interval_s``, if that is set, after pending messages were received."""
+
+    def report(self, report: MemberReport) -> MemberReport:
+        """Fill in the role's own fields of a report for the registries, and return the report."""
+        return report
+
+    def broken(self, error: BaseException) -> None:
+        """Stop the role: its own code, its disk, or one of its tasks has failed. By default the process ends."""
+        exit_broken(self.messenger.me, error)
+
+
+class Messenger(PeerHandler):
+    """The connections, directory and timers of a role."""
+
+    def __init__(
+        self,
+        boot: Boot,
+        process: ProcessInfo | None,
+        discovery: Discovery,
+        handler: MessageHandler,
+        *,
+        tick_interval_s: float | None = None,
+        incarnation: int | None = None,
+    ) -> None:
+        """Create a messenger. Clients pass no ``process``, and then neither listen nor report to the registries.
+
+        ``handler.tick`` is called only if ``tick_interval_s`` is given.
+
+        An acceptor passes the ``incarnation`` that is stored in its data.
+        """
+        self.boot = boot
+        self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self._last_push = 0.0, Directory(())
+        self._process = process
+        self._discovery = discovery
+        self._handler = handler
+        #: Runs everything that the loop calls.
+        self.fail_stop = FailStop(handler.broken)
+        self.peers = Peers(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
+        self._address: Address | None = None
+        self._registries: dict[int, Member] = {}
+        #: Time of each connected registry's last message.
+        self._heard_at_s: dict[Member, float] = {}
+        #: Set by a client that has long had no leader. The ensemble may have moved, so it asks for the registries.
+        self.is_leaderless = False
+        #: The registries of the run that has last said ``Moved``. Ray and endpoints may name them for a while longer.
+        self._left: set[Member] = set()
+        #: Whether the next registries that are found are of another run than those found before.
+        self._has_run_changed = False
+        self._first_secret = boot.secret
+        self._tick_interval_s = tick_interval_s
+        self._ticker: asyncio.TimerHandle | None = None
+        self._tick_at_s = -math.inf
+        self._tasks: list[asyncio.Task[None]] = []
+        #: The fault for which the role has left the ensemble, if any.
+        self.fault: StorageError | None = None
+        self._leaving: asyncio.Task[None] | None = None
+
+    @property
+    def directory(self) -> Directory:
+        """The directory, as far as this process has heard."""
+        return self._directory_cache.directory
+
+    @property
+    def has_new_secret(self) -> bool:
+        """Whether the ensemble has another secret than this process began with.
+
+        A gateway's name depends on the secret. So it then leaves its place in the directory to a new gateway, and only
+        serves the clients that it has.
+        """
+        return self.boot.secret != self._first_secret
+
+    @property
+    def listed(self) -> Directory:
+        """The last directory that a registry has pushed; empty if there was no push within ``SILENT_AFTER_S``.
+
+        Unlike ``directory``, it does not include members that the registry no longer lists.
+        """
+        pushed_at_s, directory = self._last_push
+        return directory if time.monotonic() - pushed_at_s < SILENT_AFTER_S else Directory(())
+
+    async def start(self) -> None:
+        """Start to listen, to find the registries, and to tick."""
+        if self._process is not None:
+            self._address = await self.peers.listen(self._process.host, self._process.ports)
+        self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
+        if self._tick_interval_s is not None:
+            self._set_ticker(self._tick_interval_s)
+
+    async def stop(self) -> None:
+        """Stop ticking and close every connection."""
+        if self._ticker is not None:
+            self._ticker.cancel()
+            self._ticker = None
+        for task in self._tasks:
+            task.cancel()
+        ending = [task for task in self._tasks if task is not asyncio.current_task()]
+        if ending:  # Cancelled tasks need further turns of the loop, which may be closed next.
+            await asyncio.wait(ending, timeout=CLOSE_TIMEOUT_S)
+        await self.peers.close()
+
+    def end(self, error: BaseException) -> None:
+        """End the process after an error that the role must not survive; Ray restarts it.
+
+        After a ``StorageError`` the role closes its connections at once, so that the others see it leave. But the
+        process ends only after ``disk_retry_s``, to limit the rate of restarts, since a disk fault lasts for a while.
+        """
+        if not isinstance(error, StorageError):
+            exit_broken(self.me, error)
+        if self.fault is None:
+            self.fault = error
+            logger.critical("%s leaves: %s", self.me, error)
+            self._leaving = asyncio.get_running_loop().create_task(self._leave(error))
+
+    async def _leave(self, error: StorageError) -> None:
+        try:
+            await self.stop()
+        except Exception:  # The process ends in any case, and that closes its connections.
+            logger.exception("%s did not shut down cleanly", self.me)
+        await asyncio.sleep(self.boot.config.disk_retry_s)
+        exit_broken(self.me, error)
+
+    def tick_in(self, delay_s: float) -> None:
+        """Move the next tick to this many seconds from now, unless it is overdue. Later ticks are as usual again."""
+        if self._ticker is not None and not self.was_away(time.monotonic()):
+            self._ticker.cancel()
+            self._set_ticker(delay_s)
+
+    def was_away(self, now_s: float) -> bool:
+        """Return whether the next tick is long overdue, because the process was paused or the machine is busy."""
+        return now_s - self._tick_at_s > (AWAY_TICKS - 1) * (self._tick_interval_s or 0.0)
+
+    def own_report(self) -> MemberReport:
+        """Return this member's current report."""
+        if self._address is None or self._process is None:
+            raise RuntimeError(f"{self.me} does not listen yet")
+        node_id, pid = self._process.node_id, self._process.pid
+        report = MemberReport(self.me, self._address, node_id, pid, release=RELEASE, unreached=self.peers.unreached())
+        return self._handler.report(replace(report, limits=self.peers.limits, certificates=self.peers.certificates))
+
+    def registries_sought(self) -> str:
+        """Return a text for errors: where each registry is, as far as known, and whether it answers."""
+        known = {ordinal_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
+        connected = set(map(ordinal_of, self._registries))
+        texts = []
+        for index in range(self.boot.config.registries):
+            where = f"at {known[index]}" if index in known else "whose address Ray does not know"
+            answers = "answers, but lists no replica" if index in connected else "does not answer"
+            texts.append(f"registry {index}, {where}, {answers}")
+        return "; ".join(texts)
+
+    def learn(self, source: Member, directory: Directory) -> None:
+        """Merge a directory from a registry or another member."""
+        if source.role is Role.REGISTRY:
+            self._last_push = time.monotonic(), directory
+        self._directory_cache.told(source, directory, time.monotonic(), self.peers.is_connected)
+        self._handler.directory_changed(directory)
+
+    def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
+        """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
+        self._left = set(self.peers.targets(Role.REGISTRY)).difference(dict(registries)) or self._left
+        self._forget_members()
+        self.peers.aim(Role.REGISTRY, (Target(*each) for each in registries))
+
+    def send(self, to: Member, message: WireMessage) -> None:
+        """Send a message; it is lost if the member is not connected."""
+        self.peers.send(to, to_payload(message), urgent=type(message) in URGENT)
+
+    def tell_registries(self) -> None:
+        """Report to all registries now."""
+        if self._process is None or self.has_new_secret:
+            return
+        short = replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=(), unreached=())
+        report = encode(Report(replace(short, limits={}, sizes=Sizes())))
+        for registry in self._registries.values():
+            self.peers.send(registry, report)
+
+    def aim(self, role: Role, members: Iterable[Member]) -> None:
+        """Stay connected to ``members``, at their last known addresses, and to no other member of ``role``."""
+        known = self.peers.targets(role)
+        targets = []
+        for member in members:
+            found = self.directory.find(role, member.index)
+            if found is not None and found.member == member:
+                targets.append(Target(member, found.address))
+            elif member in known:
+                targets.append(Target(member, known[member]))
+        self.peers.aim(role, targets)
+
+    @override
+    def peer_connected(self, member: Member) -> None:
+        self.fail_stop.step(self._opened, member)
+
+    @override
+    def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
+        """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
+        if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
+            return
+        if member.role is _REGISTRY:
+            self._heard_at_s[member] = time.monotonic()
+        messages: list[WireMessage] = []
+        try:
+            for payload in payloads:
+                try:
+                    message = decode(payload) if isinstance(payload, bytes) else from_attached(payload)
+                except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
+                    logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
+                    continue
+                if type(message) is Directory:
+                    self.learn(member, message)
+                elif type(message) is Burst:
+                    messages += message.messages
+                elif type(message) is AskDirectory:
+                    self.send(member, self.directory)
+                else:
+                    messages.append(message)
+            if messages:
+                self._handler.receive(member, messages)
+        except Exception as error:
+            self.fail_stop.step_failed(error)
+
+    @override
+    def peer_has_room(self, then: Callable[[], None]) -> None:
+        self.fail_stop.step(then)
+
+    @override
+    def peer_disconnected(self, member: Member) -> None:
+        self.fail_stop.step(self._closed, member)
+
+    def _opened(self, member: Member) -> None:
+        if member.role is Role.REGISTRY:
+            self._registries[member.index] = member
+            self._heard_at_s[member] = time.monotonic()
+            self.tell_registries()
+        self._handler.connected(member)
+
+    def _closed(self, member: Member) -> None:
+        if member.role is Role.REGISTRY and not self.peers.is_connected(member):
+            self._heard_at_s.pop(member, None)
+            if self._registries.get(member.index) == member:
+                del self._registries[member.index]
+        self._handler.disconnected(member)
+
+    async def _keep_registries(self) -> None:
+        """Stay connected to every registry, and report to each regularly.
+
+        If a registry is silent, ask Ray for its address even while its connection is open. It may have been restarted
+        on another node.
+        """
+        while True:
+            self.tell_registries()
+            began_s = time.monotonic()
+            silent_since_s = began_s - SILENT_AFTER_S
+            heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
+            own = {self.me.index} if self.me.role is Role.REGISTRY else set()
+            if self.is_leaderless or set(range(self.boot.config.registries)) - set(map(ordinal_of, own | heard)):
+                await self._look_for_registries(own)
+                if self._process is None:
+                    self._ask_replicas()
+            await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
+
+    def _ask_replicas(self) -> None:
+        """Ask all connected replicas for their directory: a client may have no other way to find a new registry."""
+        for member in self.peers.members():
+            if member.role is Role.REPLICA:
+                self.send(member, AskDirectory())
+
+    async def _look_for_registries(self, own: set[int]) -> None:
+        """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
+        try:
+            found = await self._discovery.registries()
+        except MembersChanged as change:
+            self._has_run_changed = True
+            self._adopt(change.boot or self.boot)
+            await self._look_for_registries(own)
+            return
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
+            return
+        named = {Member(Role.REGISTRY, index, incarnation) for index, (_, incarnation) in found.items()}
+        if not named or named & self._left:
+            return
+        if self._has_run_changed and named.isdisjoint(self.peers.targets(Role.REGISTRY)):
+            self._forget_members()
+        self._has_run_changed = False
+        known = self.peers.targets(Role.REGISTRY).items()
+        newest = {ordinal_of(index): index for index in sorted(found)}
+        targets = [
+            Target(each, address) for each, address in known if each.index > newest.get(ordinal_of(each.index), -1)
+        ]
+        for index, (address, incarnation) in found.items():
+            if index not in own:
+                targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))
+        self.peers.aim(Role.REGISTRY, targets)
+
+    def _adopt(self, boot: Boot) -> None:
+        """Take over the parameters of another run. Connections that depend on those that differ are made anew."""
+        before, self.boot = self.boot, boot
+        if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
+            self.peers.renew(boot.secret, boot.config.max_frame_bytes)
+            self._forget_members(keeps_gateways=before.secret == boot.secret)
+
+    def _forget_members(self, *, keeps_gateways: bool = True) -> None:
+        """Disconnect from all members, and forget them. Gateways normally stay: they belong to their nodes."""
+        gateways = tuple(r for r in self.directory.members if keeps_gateways and r.member.role is Role.GATEWAY)
+        self.peers.aim(Role.REGISTRY, ())
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self.learn(self.me, Directory(gateways))
+
+    def _set_ticker(self, delay_s: float) -> None:
+        self._tick_at_s = time.monotonic() + delay_s
+        self._ticker = asyncio.get_running_loop().call_later(delay_s, self.fail_stop.step, self._tick)
+
+    def _tick(self, has_received: bool = False) -> None:
+        interval_s, now_s = self._tick_interval_s, time.monotonic()
+        assert interval_s is not None
+        if self.was_away(now_s) and not has_received:  # Read the sockets before anyone is suspected of silence.
+            self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, self._tick, True)
+        else:
+            self._set_ticker(interval_s)
+            self._handler.tick(now_s)
+
+
+def exit_broken(member: Member, error: BaseException) -> NoReturn:
+    """End the process of a role that must not go on. Ray restarts it."""
+    logger.critical("%s stops: %s", member, error, exc_info=error)
+    logging.shutdown()
+    os._exit(EXIT_BROKEN)
+
+
+#: A value above this size is large.
+_LARGE_BYTES = 64 << 10
+_WITH_VALUES = frozenset((P1b, P2a, Decisions))
+#: A large value is not sent again until this many retransmission intervals after its last copy has left the process.
+_PATIENCE = 8
+
+
+class SendProgress(Protocol):
+    """An offset in the stream of bytes that is sent to a peer."""
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether all bytes before this offset have left the process, or never will."""
+
+
+class PeerConnections(Protocol):
+    """The connections to peers; implemented by ``net.peers.Peers``."""
+
+    def has_room(self, to: Member, /) -> bool:
+        """Return whether the send queue to a member is short enough to take more data."""
+
+    def send_position(self, to: Member, /) -> SendProgress | None:
+        """Return the offset after the last byte queued for a member, or None if the member is not connected."""
+
+    def send(self, to: Member, payload: Payload, /, *, urgent: bool = False) -> bool:
+        """Send a payload; return False if the member is not connected."""
+
+    def send_now(self, to: Member, payload: bytes, /) -> bool:
+        """Write a payload at once, bypassing the queue. If this returns False, nothing was sent: use ``send``."""
+
+
+#: A slot in a message: the kind of message, its ballot, and the slot.
+_SlotKey = tuple[type[P1b | P2a | Decisions], Ballot | None, int]
+
+
+class _LargeMessage(NamedTuple):
+    """The kind, ballot and slots of a large message."""
+
+    kind: type[P1b | P2a | Decisions]
+    ballot: Ballot | None
+    first: int
+    last: int
+
+    @property
+    def wanted(self) -> _SlotKey:
+        """The key of this message's first slot. The message is not sent while another with that key is in flight."""
+        return self.kind, self.ballot, self.first
+
+    def slots(self) -> Iterator[_SlotKey]:
+        """Return the key of each slot in the message."""
+        return ((self.kind, self.ballot, slot) for slot in range(self.first, self.last + 1))
+
+
+class _InFlight(msgspec.Struct, eq=False):
+    """A large message that was sent, and probably has not arrived yet."""
+
+    large: _LargeMessage
+    end: SendProgress | None
+    left_at_s: float = 0.0
+
+
+class _PeerQueue:
+    """The large messages in flight to one member. Tracking a message takes the same time however many there are."""
+
+    __slots__ = ("_in_flight", "_left", "_waiting")
+
+    def __init__(self) -> None:
+        #: The messages that are still queued in this process, and those that have left it, both in the order sent.
+        self._waiting: deque[_InFlight] = deque()
+        self._left: deque[_InFlight] = deque()
+        #: For each slot, the last message that was sent with it.
+        self._in_flight: dict[_SlotKey, _InFlight] = {}
+
+    def add(self, sent: _InFlight) -> None:
+        """Add a message that was sent."""
+        self._waiting.append(sent)
+        for each in sent.large.slots():
+            self._in_flight[each] = sent
+
+    def update(self, now_s: float, patience_s: float) -> None:
+        """Record which messages have left this process. Forget messages that left at least ``patience_s`` ago."""
+        waiting, left = self._waiting, self._left
+        while waiting and ((end := waiting[0].end) is None or end.has_passed):
+            waiting[0].left_at_s = now_s
+            left.append(waiting.popleft())
+        while left and now_s - left[0].left_at_s >= patience_s:
+            arrived = left.popleft()
+            for each in arrived.large.slots():
+                if self._in_flight.get(each) is arrived:
+                    del self._in_flight[each]
+
+    def has(self, wanted: _SlotKey) -> bool:
+        """Return whether a message in flight has this slot."""
+        return wanted in self._in_flight
+
+
+class PeerSender:
+    """Sends a core's messages to peers, and suppresses repeats of a large value that is still on its way.
+
+    The core repeats every message that is not answered within ``retransmit_interval_s``. Sending 50 MB takes longer
+    than that, and the repeats would fill the network. So a large value is not sent while the peer's connection has no
+    room, or while a copy is still queued or has only just left. This is safe, because TCP loses nothing while the
+    connection lasts. If the peer does miss the value, a later repeat or the peer's catch-up delivers it.
+    """
+
+    def __init__(self, peers: PeerConnections, retransmit_interval_s: float) -> None:
+        self._peers = peers
+        self._patience_s = _PATIENCE * retransmit_interval_s
+        self._queues: dict[Member, _PeerQueue] = {}
+
+    def send(self, sends: Sequence[Send], now_s: float) -> None:
+        """Send messages. Skip a large one if its receiver's send queue is full, or a copy is already on its way."""
+        peers, is_alone = self._peers, len(sends) == 1
+        for send in sends:
+            message = send.message
+            if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:
+                self._send_large(send, large, now_s)
+                continue
+            payload = encode(message)
+            for member in send.to:
+                if not (is_alone and peers.send_now(member, payload)):
+                    peers.send(member, payload, urgent=type(message) in URGENT)
+
+    def disconnected(self, member: Member) -> None:
+        """Forget what was in flight to a member: it may be lost."""
+        self._queues.pop(member, None)
+
+    def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:
+        to = [member for member in send.to if self._may_send(member, large, now_s)]
+        payload = to_payload(send.message) if to else b""
+        for member in to:
+            if self._peers.send(member, payload):
+                self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._peers.send_position(member)))
+
+    def _may_send(self, to: Member, large: _LargeMessage, now_s: float) -> bool:
+        queue = self._queues.get(to)
+        if queue is not None:
+            queue.update(now_s, self._patience_s)
+            if queue.has(large.wanted):
+                return False
+        return self._peers.has_room(to)
+
+
+def _large_message(message: Message) -> _LargeMessage | None:
+    """Return the kind, ballot and slots of a message whose values exceed ``_LARGE_BYTES``, else None."""
+    if type(message) is P2a:
+        if len(message.value) > _LARGE_BYTES:
+            return _LargeMessage(P2a, message.ballot, message.slot, message.slot)
+    elif type(message) is P1b:
+        if sum(len(pvalue.value) for pvalue in message.accepted) > _LARGE_BYTES:
+            return _LargeMessage(P1b, message.ballot, message.from_slot, message.from_slot)
+    elif type(message) is Decisions and sum(map(len, message.values)) > _LARGE_BYTES:
+        return _LargeMessage(Decisions, None, message.first_slot, message.first_slot + len(message.values) - 1)
+    return None

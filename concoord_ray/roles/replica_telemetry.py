@@ -1,0 +1,263 @@
+"""Observe a replica: measure its metrics, and log its events and slots. Nothing here changes what the replica does.
+
+Every replica executes every slot, so only the leader counts and logs what happens in a slot, to avoid duplicates.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+
+from concoord_ray.archive.chain import time_text
+from concoord_ray.paxos.messages import Member, View, ordinal_of
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.client_messages import Busy, Reply
+from concoord_ray.protocol.clocks import SKEW_NS, jump_text
+from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
+from concoord_ray.protocol.decoding import decode_batch, decode_command
+from concoord_ray.protocol.executor_results import Applied, Expiry
+from concoord_ray.replication.service import Service, ToClient
+from concoord_ray.roles import metric_definitions as metrics
+from concoord_ray.roles.member_directory import Boot
+from concoord_ray.roles.memory_monitor import MemoryUse
+from concoord_ray.roles.metric_definitions import EventKind, Meter, log_event
+from concoord_ray.roles.slow_log import SlowLog
+
+logger = logging.getLogger(__name__)
+
+#: The maximum number of commands that are listed in the debug message about one slot.
+_NAMED_COMMANDS = 8
+#: The status names at most this many jumps of the clock, each for this long.
+_NOTED_JUMPS, _JUMP_NOTED_S = 4, 24 * 3600.0
+#: A follower keeps this many of the latest lines of ``Applied.audited``.
+_KEPT_LINES = 1000
+#: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
+#: warnings in a driver, and a program may well clear a map or delete an object in a loop.
+_AUDIT_WARNINGS, _HOUR_NS = 10, 3600 * 10**9
+_OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
+
+
+class ReplicaMonitor:
+    """The metrics and events of one replica. ``sent`` and ``executed`` are on the path of every call."""
+
+    def __init__(self, boot: Boot, *, is_restarted: bool) -> None:
+        #: The size of the last snapshot. The role sets it.
+        self.snapshot_bytes = 0
+        self._boot = boot
+        self._is_restarted = is_restarted
+        self._meter = Meter(
+            metrics.ELECTIONS,
+            metrics.CALLS,
+            metrics.REFUSALS,
+            metrics.EXPIRIES,
+            metrics.TIMER_ERRORS,
+            metrics.BUSY,
+        )
+        #: Replies since the last measurement, by outcome.
+        self._replies = [0] * (max(Outcome) + 1)
+        self._time_ns = 0
+        self._waiters = 0
+        self._busy_s = 0.0
+        self._quarantined: Sequence[Quarantine] = ()
+        self._view: View | None = None
+        self._last_leader: Member | None = None
+        #: Whether this replica leads. Unlike ``Replica.is_leader``, it stays True during phase 1 after a view change.
+        self._leads = False
+        #: The last known wall time minus ensemble time, and whether this replica has seen a leader keep ensemble time.
+        self._offset_ns: int | None = None
+        self._has_kept_time = False
+        #: The last jumps of wall time: when each was noticed, by the monotonic clock, and its description.
+        self._jumps: tuple[tuple[float, str], ...] = ()
+        #: The lines of ``Applied.audited`` that an earlier leader was to log, by session and seq. If this replica has
+        #: to answer such a call, that leader may have died too soon.
+        self._unlogged: dict[tuple[int, int], str] = {}
+        #: The hour of ensemble time of the last audit line, and the lines of that hour, by action and caller.
+        self._audit_hour = 0
+        self._audits: Counter[tuple[str, str]] = Counter()
+
+    @property
+    def clock_jumps(self) -> tuple[str, ...]:
+        """The descriptions of the recent jumps of wall time that this replica has seen as the leader."""
+        return tuple(text for _, text in self._jumps)
+
+    def sent(self, messages: list[ToClient]) -> None:
+        """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
+        for _, message in messages:
+            if type(message) is Reply:
+                self._replies[message.outcome] += 1
+                if self._unlogged and (line := self._unlogged.pop((message.session, message.seq), None)):
+                    self._log_audit(line)
+                if message.outcome is REFUSED:
+                    self._meter.counts[metrics.REFUSALS, decode_refusal(message.payload).error] += 1
+            elif type(message) is Busy:
+                self._meter.counts[metrics.REFUSALS, "Busy"] += 1
+
+    def executed(self, service: Service, applied: Applied, now_s: float) -> None:
+        """Record the metrics and events of executed slots. Call this before ``Service.executed``."""
+        if logger.isEnabledFor(logging.DEBUG):
+            _log_slots(service.replica, service.applied_slot, applied.next_slot)
+        self._waiters = applied.waiters
+        is_stamped, self._time_ns = applied.time_ns > self._time_ns, applied.time_ns
+        # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
+        is_own = self._leads and applied.next_slot > service.replica.leader.adopted_below
+        if applied.audited:
+            self._audited(applied, is_own=is_own)
+        if not is_own:
+            if is_stamped:
+                self._offset_ns = applied.wall_ns - applied.time_ns
+            return
+        observed = self._meter.observed
+        if is_stamped:
+            observed[metrics.COMMIT_DURATION].append(service.age_s(applied.time_ns, now_s))
+        if applied.waited_s:
+            observed[metrics.WAIT_DURATION].extend(applied.waited_s)
+        if applied.held_s:
+            observed[metrics.HOLD_DURATION].extend(applied.held_s)
+        for expiry in applied.expired:
+            self._expired(expiry)
+        if applied.timer_errors:
+            self._timers_raised(applied)
+
+    def check_clock(self, service: Service, now_s: float, wall_ns: int) -> None:
+        """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
+
+        The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
+        """
+        replica = service.replica
+        if self._jumps and now_s - self._jumps[0][0] > _JUMP_NOTED_S:
+            self._jumps = self._jumps[1:]
+        if not replica.is_leader or service.applied_slot < replica.leader.adopted_below:
+            self._has_kept_time |= replica.election.leader not in (None, replica.me)
+            return
+        offset_ns = wall_ns - service.now_ns(now_s)
+        jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
+        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
+            text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
+            self._jumps = (*self._jumps, (now_s, text))[-_NOTED_JUMPS:]
+            log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
+        self._offset_ns, self._has_kept_time = offset_ns, True
+
+    def sampled(self, slow_log: SlowLog) -> None:
+        """Count the executor's busy time since the last call, and log the methods that were found to be slow."""
+        self._meter.counts[metrics.BUSY, ""] += slow_log.busy_s - self._busy_s
+        self._busy_s = slow_log.busy_s
+        for line in slow_log.take_lines():
+            if self._leads:
+                log_event(EventKind.SLOW_METHOD, self._boot.name, line)
+
+    def watch(self, replica: Replica, quarantined: Sequence[Quarantine]) -> None:
+        """Log elections, view changes and quarantines since the last call."""
+        if replica.view is not self._view:
+            if self._leads and self._view is not None and not replica.view.is_last:
+                log_event(EventKind.VIEW_CHANGE, self._boot.name, _view_change(self._view, replica.view))
+            self._view = replica.view
+        if replica.is_leader and not self._leads:
+            self._elected(replica)
+        self._leads = replica.is_leader or (self._leads and replica.leader.is_scouting)
+        self._last_leader = replica.election.leader or self._last_leader
+        if self._leads and quarantined is not self._quarantined:
+            known = set(self._quarantined)
+            for each in quarantined:
+                if each not in known:
+                    log_event(EventKind.QUARANTINE, self._boot.name, str(each))
+        self._quarantined = quarantined
+
+    def measure(self, service: Service | None, memory: MemoryUse | None) -> Meter:
+        """Update the meter and return it. ``service`` is None until the replica knows its first view."""
+        meter = self._meter
+        if service is None:
+            return meter
+        for outcome in Outcome:
+            meter.counts[metrics.CALLS, _OUTCOMES.get(outcome, "returned")] += self._replies[outcome]
+            self._replies[outcome] = 0
+        replica = service.replica
+        gauges = {
+            metrics.HAS_LEADER: self._leads or replica.election.leader is not None,
+            metrics.IS_LEADER: self._leads,
+            metrics.EPOCH: replica.view.epoch,
+            metrics.LOG_SIZE: replica.learner.log_bytes,
+            metrics.LOG_LIMIT: self._boot.config.max_log_bytes,
+            metrics.SNAPSHOT_SIZE: self.snapshot_bytes,
+            metrics.SESSIONS: service.n_sessions,
+            metrics.WAITERS: self._waiters,
+            metrics.QUARANTINED: len(self._quarantined),
+        }
+        if memory is not None:
+            gauges |= {
+                metrics.MEMORY_USED: memory.used_bytes,
+                metrics.MEMORY_LEFT: memory.left_bytes,
+            }
+        meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
+        if replica.is_leader:
+            slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}
+            for index, slot in sorted((slots | {replica.me.index: service.applied_slot}).items()):
+                meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
+        return meter
+
+    def _elected(self, replica: Replica) -> None:
+        last = self._last_leader
+        text = f"replica {replica.me.index} leads from slot {replica.learner.next_slot}"
+        if last is not None:
+            text += ", again" if last == replica.me else f", after replica {last.index}"
+        self._meter.counts[metrics.ELECTIONS, ""] += 1
+        log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
+
+    def _audited(self, applied: Applied, *, is_own: bool) -> None:
+        for session, seq, text in applied.audited:
+            line = f"{text}, on {time_text(applied.wall_ns)}"
+            if is_own:
+                self._log_audit(line)
+            else:
+                self._unlogged[session, seq] = line
+                if len(self._unlogged) > _KEPT_LINES:
+                    del self._unlogged[next(iter(self._unlogged))]
+
+    def _log_audit(self, line: str) -> None:
+        if (hour := self._time_ns // _HOUR_NS) != self._audit_hour:
+            self._audit_hour, self._audits = hour, Counter()
+        source = line.partition(" ")[0], line.rpartition(", by ")[2].rpartition(", on ")[0]
+        self._audits[source] += 1
+        if self._audits[source] == _AUDIT_WARNINGS:
+            line += ". For up to an hour, further such calls from there are logged only at the level INFO"
+        log_event(EventKind.AUDIT, self._boot.name, line, is_routine=self._audits[source] > _AUDIT_WARNINGS)
+
+    def _timers_raised(self, applied: Applied) -> None:
+        self._meter.counts[metrics.TIMER_ERRORS, ""] += applied.timer_errors
+        for timer, traceback in applied.tracebacks:
+            log_event(EventKind.TIMER_ERROR, self._boot.name, f"{timer} has raised", traceback=traceback)
+
+    def _expired(self, expiry: Expiry) -> None:
+        self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1
+        cause = "has died" if expiry.has_died else f"was silent for {self._boot.config.session_ttl_s:g} s"
+        text = f"session {expiry.session} ({expiry.process}) {cause}; holds: {expiry.holds}, waiters: {expiry.waiters}"
+        is_routine = expiry.has_died and not expiry.holds and not expiry.waiters  # Ray kills its idle workers.
+        log_event(EventKind.SESSION_EXPIRED, self._boot.name, text, is_routine=is_routine)
+
+
+def _view_change(old: View, new: View) -> str:
+    """Describe the new view, and list its new acceptors. Their indexes alone do not show that they are new."""
+    added = [f"acceptor {acceptor.index} is new" for acceptor in new.acceptors if acceptor not in old.acceptors]
+    return "; ".join([str(new), *added])
+
+
+def _log_slots(replica: Replica, first_slot: int, next_slot: int) -> None:
+    """Log a line for each slot from ``first_slot`` to before ``next_slot``, unless a snapshot has replaced it."""
+    for slot in range(max(first_slot, replica.learner.first_slot), next_slot):
+        if (value := replica.learner.value_of(slot)) is not None:
+            entries = decode_batch(value).entries
+            named = [_describe(entry) for entry in entries[:_NAMED_COMMANDS]]
+            if len(entries) > len(named):
+                named.append(f"and {len(entries) - len(named)} more")
+            logger.debug("%s executed slot %d: %s", replica.me, slot, ", ".join(named) or "no command")
+
+
+def _describe(entry: Entry) -> str:
+    """Name a command, without its arguments, which may be long or secret."""
+    try:
+        command = decode_command(entry.command)
+    except (ValueError, RecursionError):  # The executor has refused it.
+        return "a command that cannot be decoded"
+    if isinstance(command, Call):
+        return f"{command.method}() of object {command.object_id} for session {entry.session}"
+    return type(command).__name__

@@ -1,0 +1,86 @@
+"""Collect what user code prints, until a reply or the end of the job takes it (``protocol.printed_text``).
+
+Output is not part of the replicated state. It may differ between replicas, and no snapshot has it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from concoord_ray.config import Config
+from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.printed_text import LooseOutput, Printed
+
+#: The most output of all calls in one job of the executor. Later jobs are bounded as results are, by ``Calls.crowded``.
+_JOB_BYTES = 16 << 20
+#: The encoded size of a ``Printed`` without its source and data.
+_PRINTED_BYTES = 16
+
+
+@dataclass(slots=True)
+class _CallOutput:
+    """The output of one call so far."""
+
+    slot: int
+    #: The source, whether the stream is stderr, and the data of each ``Printed``.
+    parts: list[tuple[str, bool, bytearray]] = field(default_factory=list)
+    size_bytes: int = 0
+    dropped_bytes: int = 0
+
+    def append(self, printed: Printed) -> int:
+        """Add a write, and return by how many bytes the output has grown."""
+        grown_bytes = len(printed.data)
+        if self.parts and self.parts[-1][:2] == (printed.source, printed.is_stderr):
+            self.parts[-1][2].extend(printed.data)
+        else:
+            self.parts.append((printed.source, printed.is_stderr, bytearray(printed.data)))
+            grown_bytes += _PRINTED_BYTES + len(printed.source.encode())
+        self.size_bytes += grown_bytes
+        return grown_bytes
+
+    def encoded(self) -> bytes:
+        output = [Printed(source, is_stderr, bytes(data)) for source, is_stderr, data in self.parts]
+        if self.dropped_bytes:
+            note = f"{self.dropped_bytes} more bytes of output were dropped, since too much was printed at once."
+            output.append(Printed("concoord", is_stderr=True, data=note.encode()))
+        return encode_message(output)
+
+
+class OutputBuffer:
+    """The output that the present job of the executor has not passed on yet."""
+
+    def __init__(self, config: Config) -> None:
+        #: Whether anything was printed in this job. Check it first, so that calls which print nothing pay nothing.
+        self.is_used = False
+        #: By the session that is to show it, and the seq of the call. The seq is 0 for output that no reply may carry.
+        self._calls: dict[tuple[int, int], _CallOutput] = {}
+        self._job_bytes = 0
+        # A reply with the largest result must still fit into a frame.
+        self._call_limit_bytes = (config.max_frame_bytes - config.max_payload_bytes) // 2
+
+    def write(self, slot: int, session: int, seq: int, printed: Printed) -> None:
+        """Add to the output of a call. What exceeds the limits is dropped and counted."""
+        self.is_used = True
+        written = self._calls.get((session, seq))
+        if written is None:
+            written = self._calls[session, seq] = _CallOutput(slot)
+        room_bytes = max(0, min(self._call_limit_bytes - written.size_bytes, _JOB_BYTES - self._job_bytes))
+        kept = printed.data[:room_bytes]
+        written.dropped_bytes += len(printed.data) - len(kept)
+        if kept:
+            self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, kept))
+
+    def take(self, session: int, seq: int) -> bytes:
+        """Remove and return the output of a call, for its reply. It is empty if the call has printed nothing."""
+        written = self._calls.pop((session, seq), None)
+        return b"" if written is None else written.encoded()
+
+    def end_job(self) -> tuple[LooseOutput, ...]:
+        """Remove and return the output that no reply has taken."""
+        loose = tuple(
+            LooseOutput(written.slot, session, written.encoded()) for (session, _), written in self._calls.items()
+        )
+        self._calls = {}
+        self._job_bytes = 0
+        self.is_used = False
+        return loose

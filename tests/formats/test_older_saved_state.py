@@ -1,0 +1,306 @@
+"""Saved state that needs an earlier release's log, or is older than the last release, is refused and left as it is."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import sqlite3
+import struct
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.api.restore_sources import backup_writer, read_source
+from concoord_ray.api.update_from_disks import UpdateFromDisks
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.manifest import RunInfo
+from concoord_ray.cluster import gcs, members, start_from_disks
+from concoord_ray.cluster.initial_snapshot import check_kept_calls, unobserved
+from concoord_ray.disk import acceptor_storage, files
+from concoord_ray.disk.acceptor_storage import read_votes
+from concoord_ray.disk.sqlite_votes import DATABASE_NAME
+from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
+from concoord_ray.paxos.messages import stop_sign
+from concoord_ray.protocol.commands import (
+    RULES_VERSION,
+    Acknowledge,
+    Batch,
+    Command,
+    Entry,
+    ExpireSession,
+    FaultRecord,
+    OpenSession,
+    Resume,
+    encode_message,
+)
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.state_machine.quarantine import CannotExecute
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.disk.pieces import accepted, opened
+from tests.disk.remnants import FIRST, NAME, Disk
+from tests.formats.write import FOLDER
+from tests.state_machine.log import SECOND_NS, Log, calling
+from tests.state_machine.test_quarantine import JudgedLog, Worker
+
+GOLDEN = FOLDER / f"format{LAST_FORMAT}-python312"
+NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
+TOO_OLD = f"by a release before {LAST_RELEASE}.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
+
+
+def slot_at(second: float, *commands: Command, **fields: Any) -> bytes:
+    """Return the value of a slot as the last release's leader has logged it."""
+    entries = tuple(Entry(1, 1, (), encode_message(command)) for command in commands)
+    time_ns = round(second * SECOND_NS)
+    return encode_message(Batch(time_ns, time_ns, entries, rules_version=LAST_FORMAT, **fields))
+
+
+#: Logs after the last snapshot. A shutdown can leave the first kind, and only a crash the second.
+OF_A_SHUTDOWN = {
+    "nothing": [],
+    "digests": [slot_at(0)],
+    "timers": [slot_at(1000), slot_at(1001), slot_at(0), slot_at(1060)],
+    "the end of a lease": [slot_at(1000, ExpireSession(1, 0))],
+    "a change of members": [slot_at(0), stop_sign(FIRST)],
+}
+OF_A_CRASH = {
+    "a call": [slot_at(1000, calling(1, "add")), slot_at(1001)],
+    "a new session": [slot_at(1000), slot_at(1001, OpenSession(SECOND_NS, "a reader"))],
+    "an answer from a timer": [slot_at(1000), slot_at(1001, Acknowledge())],
+    "timers for long": [slot_at(1000), slot_at(1061)],
+    "a fault": [slot_at(0, fault_records=(FaultRecord((1,), "add", "crashed"),))],
+}
+
+
+def in_format(snapshot: bytes, version: int) -> bytes:
+    return snapshot[:4] + struct.pack(">H", version) + snapshot[6:]
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    """Return the files' contents. SQLite rewrites the index of its log for a reader, and a lock has a process's id."""
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and not is_transient(path)}
+
+
+def is_transient(path: Path) -> bool:
+    return path.name.endswith(("-shm", files.LOCK_NAME)) or not path.stat().st_size
+
+
+@pytest.fixture(scope="module")
+def snapshot() -> bytes:
+    """A snapshot that the last release has written."""
+    return files.read_file(GOLDEN.with_suffix(".backup"))[1]
+
+
+@pytest.fixture
+def crashed(tmp_path: Path) -> Path:
+    """A folder with an archive and the directories of two members, in which the last release has left a log."""
+    shutil.unpack_archive(GOLDEN.with_suffix(".zip"), tmp_path)
+    return tmp_path
+
+
+# Sources.
+
+
+@pytest.mark.parametrize("case", OF_A_SHUTDOWN)
+def test_what_a_shutdown_has_logged_after_its_snapshot_is_left_out(snapshot: bytes, case: str) -> None:
+    saved = replace(SavedState.of(snapshot), values=tuple(OF_A_SHUTDOWN[case]))
+    assert saved.without_older_log("it") == SavedState.of(snapshot)
+
+
+@pytest.mark.parametrize("case", OF_A_CRASH)
+def test_what_a_crash_has_left_in_the_log_is_refused(snapshot: bytes, case: str) -> None:
+    with pytest.raises(OtherVersion, match=NEEDS_LOG):
+        replace(SavedState.of(snapshot), values=tuple(OF_A_CRASH[case])).without_older_log("it")
+
+
+def test_the_log_of_this_release_stays() -> None:
+    saved = SavedState("here", values=(encode_message(Batch(1, 1, ())), stop_sign(FIRST)))
+    assert saved.without_older_log("it") == saved
+
+
+def test_the_real_log_of_the_last_release_is_refused_in_every_source(crashed: Path) -> None:
+    before, archive = contents(crashed), f"file://{crashed}/archive"
+    end_ns = Chain(archive, "default").end().manifest.as_of_ns
+    for source, wall_ns in ((archive, None), (archive, end_ns), (str(crashed / "replica-0"), None)):
+        with pytest.raises(OtherVersion, match=NEEDS_LOG):
+            read_source(source, "default", wall_ns, unobserved)
+    assert contents(crashed) == before
+
+
+def test_a_backup_is_read_only_if_it_is_of_the_last_release(snapshot: bytes, tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    backup_writer(backup)(snapshot)
+    assert backup.read_bytes()[:10] == GOLDEN.with_suffix(".backup").read_bytes()[:10], "that release reads it too"
+    assert read_source(backup, "default", None, unobserved).saved.snapshot == snapshot
+    backup_writer(backup)(in_format(snapshot, LAST_FORMAT - 1))
+    with pytest.raises(OtherVersion, match=TOO_OLD):
+        read_source(backup, "default", None, unobserved)
+
+
+def test_the_log_in_an_archive_follows_a_snapshot_of_its_own_release(snapshot: bytes, tmp_path: Path) -> None:
+    chain = Chain(f"file://{tmp_path}", "default")
+    old = RunInfo("old", "here", 1, "here", 3, "3.12", release=LAST_RELEASE)
+    assert chain.claim(old, None, seed=snapshot)
+    machine = StateMachine("here")
+    machine.restore(snapshot, load=False)
+    assert chain.claim(replace(old, run_id="new", release=RELEASE), chain.last(), seed=machine.moved_to("here"))
+    assert format_of(chain.state(chain.end().manifest).snapshot) == RULES_VERSION
+
+
+# The state machine.
+
+
+@pytest.mark.parametrize("rules_version", [RULES_VERSION - 1, RULES_VERSION + 1])
+def test_no_slot_of_another_release_is_executed(rules_version: int) -> None:
+    with pytest.raises(Diverged, match="another release"):
+        StateMachine("here").apply_batch(0, Batch(1, 1, (), rules_version=rules_version))
+
+
+def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_replayed() -> None:
+    log = JudgedLog()
+    client = log.open()
+    worker = client.create(Worker, name="worker")
+    slot = len(log.batches)
+    client.call(worker, "add", 1)
+    log.replay_with_fault(worker, slot)
+    machine = log.machines[0]
+    own = bytes(machine.snapshot())
+    check_kept_calls(SavedState.of(own), "it")
+    with pytest.raises(OtherVersion, match=f"only concoord_ray {LAST_RELEASE} can replay.*worker.*Nothing was changed"):
+        check_kept_calls(SavedState.of(in_format(own, LAST_FORMAT)), "it")
+
+    # A hand-over takes such a state all the same.
+    for incident in machine.state.quarantines.incidents.values():
+        incident.batches = [replace(batch, rules_version=LAST_FORMAT) for batch in incident.batches]
+    with pytest.raises(CannotExecute, match="another release"):
+        machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(Resume(worker)),)))
+
+
+# The nodes' disks.
+
+
+def test_an_acceptor_does_not_open_the_votes_of_the_last_release(crashed: Path, snapshot: bytes) -> None:
+    before = contents(crashed)
+    votes = read_votes(crashed / "acceptor-0")
+    assert votes is not None
+    assert votes.format == LAST_FORMAT
+    assert votes.needed_below > SavedState.of(snapshot).next_slot
+    with pytest.raises(files.OtherFormat, match="an earlier release"), opened(crashed / "acceptor-0", ensemble="here"):
+        pass
+    assert contents(crashed) == before
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("DELETE FROM records WHERE kind=3", "rows of acceptor.sqlite are lost"),
+        ("DELETE FROM records WHERE kind=4", "rows of acceptor.sqlite are lost"),
+        ("UPDATE records SET content=x'00' WHERE kind=3", "does not match its checksum"),
+        ("UPDATE records SET content='text' WHERE kind=3", "does not match its checksum"),
+        ("DROP TABLE records", "SQLite cannot read"),
+    ],
+)
+def test_damage_to_the_database_of_the_last_release_is_detected(crashed: Path, statement: str, reason: str) -> None:
+    with closing(sqlite3.connect(crashed / "acceptor-0" / DATABASE_NAME)) as connection, connection:
+        connection.execute(statement)
+    with pytest.raises(StorageCorrupt, match=reason):
+        read_votes(crashed / "acceptor-0")
+
+
+def test_a_database_of_the_last_release_that_lacks_acknowledged_commits_is_detected(crashed: Path) -> None:
+    mark = acceptor_storage.read_watermark(crashed / "acceptor-0")
+    assert mark is not None
+    with closing(acceptor_storage.Watermark(crashed / "acceptor-0", mark.identity)) as watermark:
+        watermark.raise_to(mark.position + 1)
+    with pytest.raises(StorageCorrupt, match="was acknowledged"):
+        read_votes(crashed / "acceptor-0")
+
+
+class Stopped:
+    """The disk of a cluster's only node, with the data of an earlier release."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._disk = Disk(root, "here", generation=7)
+        self._monkeypatch = monkeypatch
+        #: The slot of the snapshot, which only one replica has. Another has an older one.
+        self.slot = 0
+        monkeypatch.setattr(start_from_disks, "_ask_nodes", lambda *_, **__: start_from_disks.DiskScan(self.scan(), {}))
+        monkeypatch.setattr(start_from_disks, "_read_on", lambda _, read, *arguments: read(*arguments))
+        monkeypatch.setattr(members, "await_nodes", lambda *_: None)
+        monkeypatch.setattr(gcs, "find_plan", lambda _: None)
+
+    def scan(self) -> start_from_disks.Finds:
+        return [("node", data) for data in start_from_disks.scan_disk(str(self._disk.root), NAME, math.inf)]
+
+    def write(self, values: Sequence[bytes], version: int = LAST_FORMAT) -> None:
+        """Write the snapshots, and votes for ``values`` after the last. The first acceptor has missed these."""
+        client = Log().open()
+        client.create(Worker, name="worker")
+        machine = client.log.machines[0]
+        self.slot = machine.next_slot
+        self._disk.save(0, self.slot - 1)
+        path = self._disk.save(1, self.slot) / files.snapshot_path(Path(), self.slot)
+        files.write_file(path, in_format(bytes(machine.snapshot()), version), ensemble="here", slot=self.slot)
+        earlier = accepted(self.slot - 1, slot_at(1000, calling(1, "add")))
+        later = [accepted(slot, value) for slot, value in enumerate(values, self.slot)]
+        with self._monkeypatch.context() as patch:
+            patch.setattr(acceptor_storage, "FILE_FORMAT", version)
+            for index in range(3):
+                self._disk.vote(index, FIRST, earlier, *(later if index else ()))
+
+    def update(self) -> UpdateFromDisks:
+        before = contents(self._disk.root)
+        try:
+            run = start_from_disks.find_data(str(self._disk.root), NAME, until_s=0.0)
+            assert run is not None
+            assert run.release != RELEASE
+            return UpdateFromDisks(run.plan, until_s=0.0)
+        finally:
+            assert contents(self._disk.root) == before
+
+
+@pytest.fixture
+def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stopped:
+    return Stopped(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("case", OF_A_SHUTDOWN)
+def test_after_a_shutdown_a_new_run_begins_with_the_newest_snapshot(stopped: Stopped, case: str) -> None:
+    stopped.write(OF_A_SHUTDOWN[case])
+    update = stopped.update()
+    plan = update.run.plan
+    assert (update.run.release, update.run.view, update._found.saved.next_slot) == (RELEASE, None, stopped.slot)
+    assert (plan.ensemble, plan.replaced) == ("here", ("here",))
+    assert plan.data_name not in ("", "here")
+    assert plan.generation > 7
+
+
+@pytest.mark.parametrize("case", OF_A_CRASH)
+def test_after_a_crash_the_disks_are_refused(stopped: Stopped, case: str) -> None:
+    stopped.write(OF_A_CRASH[case])
+    with pytest.raises(OtherVersion, match=NEEDS_LOG):
+        stopped.update()
+
+
+def test_the_disks_of_a_release_before_the_last_are_refused(stopped: Stopped) -> None:
+    stopped.write([], LAST_FORMAT - 1)
+    with pytest.raises(OtherVersion, match=TOO_OLD):
+        stopped.update()
+
+
+def test_a_node_with_the_last_release_cannot_vouch_for_its_votes(
+    stopped: Stopped, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stopped.write(OF_A_CRASH["a call"])
+    ((node, data),) = stopped.scan()
+    as_it_reports = {
+        index: votes and replace(votes, format=0, needed_below=0) for index, votes in data.acceptors.items()
+    }
+    monkeypatch.setattr(stopped, "scan", lambda: [(node, replace(data, acceptors=as_it_reports))])
+    with pytest.raises(ConfigurationError, match=f"Install concoord_ray {RELEASE} on every node"):
+        stopped.update()

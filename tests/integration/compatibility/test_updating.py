@@ -1,0 +1,134 @@
+"""The real last release is updated to this one: while its callers go on, and from what it has left when it stopped."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.formats.test_older_logs import NEEDS_LOG, contents
+
+import concoord_ray as concoord
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.join_requests import find_offers
+from concoord_ray.archive.manifest import ManifestKind
+from concoord_ray.handover.claiming import members_answer
+from concoord_ray.protocol.version_compatibility import RELEASE
+from tests.integration import sides
+from tests.integration.drivers import Driver
+from tests.integration.saved_state.test_two_clusters import await_progress, check_counts
+from tests.integration.sides import Side
+from tests.integration.waiting import until
+from tests.support.last_release import unpack_last_release
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+
+SIZE = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "2"}
+
+
+@contextlib.contextmanager
+def busy_old_cluster(folder: Path, **settings: str) -> Iterator[Side]:
+    """Yield a cluster of the last release with a counter under load, a holder in its block, and waiters."""
+    with contextlib.closing(Side(release=unpack_last_release(folder / "old"), **SIZE, **settings)) as old:
+        assert old(sides.count) == 0
+        old(sides.hold, "block")
+        old(sides.hold_and_wait)
+        old(sides.start_load, str(folder / "load"))
+        yield old
+
+
+def check_noticed_nothing(old: Side) -> int:
+    """End the work of ``busy_old_cluster``, and return the count."""
+    await_progress(old)
+    outcomes = old(sides.end_load)
+    check_counts(total := old(sides.count), outcomes)
+    old(sides.check_holds_and_waits)
+    old(sides.let_go, "block")
+    return total
+
+
+def has_ready_guest(chain: Chain) -> bool:
+    owner = chain.end().manifest.owner
+    return any(members_answer(each.members, owner.ensemble) for each in find_offers(chain.bucket, owner.run_id))
+
+
+def way_back_in(text: str) -> str:
+    (place,) = set(re.findall(r"The last snapshot before \S+ is kept in (\S+backup)", text))
+    return str(place)
+
+
+def command(side: Side, folder: Path, *arguments: str) -> str:
+    """Run a command of this release in a side's cluster, and return all that it prints."""
+    driver = Driver("-m", "concoord_ray", *arguments, "--address", side(sides.address), cwd=folder)
+    with contextlib.closing(driver):
+        return "\n".join([*driver.finish(400), driver.stderr()])
+
+
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, has_archive: bool) -> None:
+    archive = (tmp_path / "archive").as_uri() if has_archive else ""
+    with busy_old_cluster(tmp_path, CONCOORD_ARCHIVE=archive) as old:
+        before = old(sides.count)
+        way_back = way_back_in(command(old, tmp_path, "restart", "--method-timeout-s", "40"))
+        total = check_noticed_nothing(old)
+        assert f"Release {RELEASE}" in command(old, tmp_path, "status", "--wait-ready")
+
+        command(old, tmp_path, "shutdown")
+        old(sides.go_back, way_back)
+        assert before <= old(sides.count) < total
+
+
+def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> None:
+    settings = {"CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
+    chain = Chain(settings["CONCOORD_ARCHIVE"], "default")
+    with busy_old_cluster(tmp_path, **settings) as old, contextlib.closing(Side(**SIZE, **settings)) as new:
+        # An update is rolled back while the new cluster is a guest.
+        new(concoord.init)
+        assert new(sides.is_held, "block")
+        new(concoord.shutdown)
+        await_progress(old)
+        until(lambda: old(sides.is_owner))
+
+        # The next one goes through, as in a RayService.
+        new(concoord.init)
+        until(lambda: new(concoord.status).is_ready)
+        until(lambda: has_ready_guest(chain))
+        old(sides.drain, 600)
+        until(lambda: new(sides.is_owner))
+        check_noticed_nothing(old)
+        assert chain.bucket.exists(way_back_in(" ".join(new(concoord.status).notes)).removeprefix(f"{chain}/"))
+
+        # The old release asks and offers in vain.
+        old(sides.undo_drain)
+        with pytest.raises(AssertionError, match="is not ready in this cluster"):
+            old(sides.take_over_soon)
+        until(lambda: new(sides.is_owner))
+        new(concoord.shutdown)
+        last = chain.end().manifest
+        assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
+
+
+def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(tmp_path: Path) -> None:
+    saved: dict[str, dict[str, Any]] = {
+        name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}
+        for name in ("disks", "both", "crashed-disks", "crashed-both")
+    }
+    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **SIZE)) as old:
+        answered = {name: old(sides.work_and_end, name, settings) for name, settings in saved.items()}
+        old.process.kill()  # At its exit it would try to release the archive.
+    with contextlib.closing(Side(**SIZE)) as new:
+        for name in ("crashed-disks", "crashed-both"):
+            before = contents(tmp_path)
+            for start in (concoord.init, partial(concoord.recover, force=True)):
+                with pytest.raises(AssertionError, match=NEEDS_LOG):
+                    new(partial(start, name, **saved[name]))
+            assert contents(tmp_path) == before
+        for name in ("disks", "both", "disks"):  # The second time, the old directories lie beside the new ones.
+            count, token = new(sides.go_on_and_stop, name, saved[name])
+            assert count > answered[name][0]
+            assert token > answered[name][1]
+            answered[name] = count, token

@@ -1,0 +1,1 @@
+"""An answered call survives the death of members and nodes, and the ensemble repairs itself."""

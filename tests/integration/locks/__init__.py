@@ -1,0 +1,1 @@
+"""Locks, permits and deliveries behave as those of ``threading`` do, and come back when their holder ends."""

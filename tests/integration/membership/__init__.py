@@ -1,0 +1,1 @@
+"""An ensemble starts, moves, changes its size and stops while it is in use."""

@@ -1,0 +1,1 @@
+"""State on disks, in backups and in archives outlives its processes and its cluster."""
