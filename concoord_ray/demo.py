@@ -54,7 +54,8 @@ class Worker:
         def call(method: Any) -> Any:
             return ray.get(method.remote()) if by_ref else method()
 
-        self._acquire, self._release = partial(call, semaphore.acquire), partial(call, semaphore.release)
+        self._acquire = partial(call, semaphore.acquire)
+        self._release = partial(call, semaphore.release)
         self._increment = partial(call, counter.increment)
         self._record = WorkerLog()
         self._is_over = threading.Event()
@@ -141,7 +142,8 @@ class Demo:
 
     def _watch(self, workers: Sequence[Any], duration_s: float) -> None:
         """Print the workers' speed once a second."""
-        until_s, before = time.monotonic() + duration_s, self._count(workers)
+        until_s = time.monotonic() + duration_s
+        before = self._count(workers)
         while time.monotonic() < until_s:
             time.sleep(1)
             count = self._count(workers)

@@ -140,7 +140,8 @@ class _Recent(logging.Handler):
     def read(self, after: LogPosition, level: int) -> LogExcerpt:
         assert self.lock is not None
         with self.lock:
-            kept, count = list(self._lines), self._count
+            kept = list(self._lines)
+            count = self._count
         unread = count - after.lines if after.process == self._process else len(kept)
         lines = [line for its_level, line in kept[max(0, len(kept) - unread) :] if its_level >= level]
         return LogExcerpt(lines, max(0, unread - len(kept)), LogPosition(self._process, count))
@@ -219,7 +220,8 @@ class NetworkHandler(SocketHandler):
         while (line := self._lines.get()) and self._deliver(line):
             self._lines.task_done()
             if self._dropped and self._lines.empty():
-                dropped, self._dropped = self._dropped, 0
+                dropped = self._dropped
+                self._dropped = 0
                 logger.warning("%d log lines were dropped here, since %s did not accept them", dropped, self._where)
         logging.getLogger().removeHandler(self)
         super().close()
@@ -232,7 +234,8 @@ class NetworkHandler(SocketHandler):
                 self.sock.close()
                 self.sock = None
             super().send(line)
-            was_failing, self._is_failing = self._is_failing, self.sock is None
+            was_failing = self._is_failing
+            self._is_failing = self.sock is None
             if not self._is_failing or (self._gives_up and time.monotonic() - began_s > _GIVE_UP_S):
                 return not self._is_failing
             if not was_failing:
@@ -267,7 +270,8 @@ class ProcessLog:
         try:
             self._level = level_of(level or os.environ.get(LEVEL_VARIABLE) or "WARNING")
         except ConfigurationError as error:
-            self._level, wrong = logging.WARNING, str(error)
+            self._level = logging.WARNING
+            wrong = str(error)
         for handler in logging.getLogger().handlers:
             handler.setLevel(self._level)
         logging.getLogger().setLevel(self._level)
@@ -284,7 +288,8 @@ class ProcessLog:
 
         Raises ConfigurationError for an invalid address or level.
         """
-        address, number = Address.parse(where, DEFAULT_PORT), level_of(level)
+        address = Address.parse(where, DEFAULT_PORT)
+        number = level_of(level)
         known = self._network.get(address)
         _package.setLevel(min(_package.level, number))
         if known is not None and known in logging.getLogger().handlers:
@@ -378,7 +383,8 @@ class LogReceiver:
 
     def _tell_junk(self, last: str) -> None:
         """Report the invalid lines received so far. Later ones are reported after ``_REPORT_JUNK_EVERY_S``."""
-        junk, self._junk = self._junk, 0
+        junk = self._junk
+        self._junk = 0
         self._is_junk_told = True
         self._loop.call_later(_REPORT_JUNK_EVERY_S, self._tell_more_junk)
         self._handle(_own_record(f"received {junk} that {'is' if junk == 1 else 'are'} no log line: {last}"))
@@ -443,7 +449,8 @@ class _Sender(asyncio.Protocol):
         if len(self._buffer) > _MAX_LINE_BYTES:
             if not self._is_skipping:
                 self._receiver.take(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)
-            self._buffer, self._is_skipping = b"", True
+            self._buffer = b""
+            self._is_skipping = True
 
     def cut(self) -> None:
         self._transport.abort()

@@ -112,7 +112,8 @@ def check_methods(cls: type, methods: Iterable[str]) -> None:
             f"concoord.delete(handle)."
         )
     for name in methods:
-        member, where = static(cls.__mro__, name)[1], f"{cls.__name__}.{name}"
+        member = static(cls.__mro__, name)[1]
+        where = f"{cls.__name__}.{name}"
         function = getattr(member, "__func__", member)
         yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         if yields and name not in ("__iter__", "__reversed__"):

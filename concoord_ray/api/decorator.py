@@ -367,7 +367,8 @@ _last_encoded: WeakKeyDictionary[type, _EncodedClass] = WeakKeyDictionary()
 def _encoded_class(cls: type) -> _EncodedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     pin(cls.__module__)
-    encoded, last = encode_class(cls), _last_encoded.get(cls)
+    encoded = encode_class(cls)
+    last = _last_encoded.get(cls)
     if last is None or last.encoded != encoded:
         methods = method_flags(cls)
         if uses_asyncio := _uses_asyncio(cls):  # It may have no async method, and yet start a task.
@@ -523,9 +524,11 @@ def _warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
 
 def _warn(text: str, category: type[Warning]) -> None:
     """Issue a warning that points at the line which called into this module."""
-    frame, depth = sys._getframe(1), 2
+    frame = sys._getframe(1)
+    depth = 2
     while frame.f_back is not None and frame.f_globals.get("__name__") == __name__:
-        frame, depth = frame.f_back, depth + 1
+        frame = frame.f_back
+        depth = depth + 1
     warnings.warn(text, category, stacklevel=depth)
 
 
@@ -729,7 +732,8 @@ def upgrade(
     handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
     if handle.concoord_info().key_text:
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
-    others, (encoded, methods, about, uses_asyncio) = _by_id(classes), _encoded_class(cls)
+    others = _by_id(classes)
+    (encoded, methods, about, uses_asyncio) = _encoded_class(cls)
     pickled = b"" if migrate is None else encode(migrate)
     object_id = handle.concoord_info().object_id
     methods = with_call_order(cls, methods, chosen)
@@ -781,7 +785,8 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
     Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
     different version of Python, the upgrade is sent again with that class too.
     """
-    client, package = handle.concoord_connection().client, package_of(command.about.module)
+    client = handle.concoord_connection().client
+    package = package_of(command.about.module)
     stored = client.call(
         Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
     )

@@ -111,7 +111,9 @@ class Ensemble:
 
     def __init__(self, plan: Plan) -> None:
         # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
-        self._name, self._id, self._config = plan.name, plan.ensemble, plan.config
+        self._name = plan.name
+        self._id = plan.ensemble
+        self._config = plan.config
         self._run_id = plan.first_run_id
 
     def __repr__(self) -> str:
@@ -336,7 +338,8 @@ def _start(
             raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
         if held.run is not None or gcs.propose(run, held):  # Else another process was faster.
             break
-    plan, is_ours = run.plan, held.run is None
+    plan = run.plan
+    is_ours = held.run is None
     if run.release != RELEASE:
         return _attach_to_other_release(run, desired, until_s)
     if run.ownership is not None:
@@ -371,7 +374,8 @@ def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: fl
 
 def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
-    client, logged = connection_to(plan.name, plan.ensemble, plan.clients_id).client, ""
+    client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
+    logged = ""
     faults: dict[actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
@@ -541,7 +545,8 @@ def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -
 
     The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
     """
-    prefix, found = name_prefix(namespace), list_all(_reader(ensemble), ListObjects())
+    prefix = name_prefix(namespace)
+    found = list_all(_reader(ensemble), ListObjects())
     return [name.removeprefix(prefix) for _, name in found if name.startswith(prefix)]
 
 
@@ -625,7 +630,8 @@ def _positive(number: Any) -> int:
 
 def _present_id(handle: Handle[Any]) -> int | None:
     """Return the id of a handle's object. For a key, ask the ensemble, and return None if the key has no object now."""
-    info, client = handle.concoord_info(), handle.concoord_connection().client
+    info = handle.concoord_info()
+    client = handle.concoord_connection().client
     if not info.key_text:
         return info.object_id
     handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
@@ -698,7 +704,8 @@ def resume(
     if isinstance(handle, SpreadHandle):
         handle.concoord_in_each("resume", functools.partial(resume, discard_calls=discard_calls))
         return handle
-    client, object_id = handle.concoord_connection().client, _present_id(handle)
+    client = handle.concoord_connection().client
+    object_id = _present_id(handle)
     if object_id is None:
         return handle
     if discard_calls and (count := client.call(DiscardCalls(object_id))):

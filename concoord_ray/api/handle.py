@@ -185,7 +185,8 @@ class Method(Generic[P, R]):
             check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
         if idempotency_key is not None:
             check_key(idempotency_key, self._name, self._flags)
-        timeout_s, key = checked_timeout(timeout) or self._timeout_s, idempotency_key or self._key
+        timeout_s = checked_timeout(timeout) or self._timeout_s
+        key = idempotency_key or self._key
         return type(self)(self._handle, self._name, self._flags, timeout_s, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
@@ -339,7 +340,8 @@ class Method(Generic[P, R]):
 
         ``owner`` names the caller; by default that is the current thread or task.
         """
-        owner, block = owner or current_owner(), None
+        owner = owner or current_owner()
+        block = None
         if self._flags & _MAY_MEAN_GRANT:
             block = origin_of(client, self._handle.concoord_info(), owner, self._flags)
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
@@ -533,15 +535,19 @@ class Handle(ObjectManager, Reference, Generic[T]):
 
     def concoord_become(self, other: Handle[Any]) -> None:
         """Point this handle at the object of ``other``, and give it the methods and operators of ``other``."""
-        before, self._info, self._counted_ref = self._info, other._info, other._counted_ref
-        self._ensemble_name, self._ensemble = other._ensemble_name, other._ensemble
+        before = self._info
+        self._info = other._info
+        self._counted_ref = other._counted_ref
+        self._ensemble_name = other._ensemble_name
+        self._ensemble = other._ensemble
         for name in before.methods:
             self.__dict__.pop(name, None)
         object.__setattr__(self, "__class__", type(other))
 
     @override
     def concoord_caller(self) -> tuple[Client, MakeCall]:
-        client, owner = self.concoord_connection().client, current_owner()
+        client = self.concoord_connection().client
+        owner = current_owner()
 
         def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
             return Method(self, method, 0)._command(client, args, kwargs, owner=owner)

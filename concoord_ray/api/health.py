@@ -144,7 +144,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     """
     if (relay := find_relay()) is not None:
         return relay.run(gather_status, plan)
-    gateways, layout, nodes = actors.gateways_of(plan), gcs.find_layout(plan), actors.find_nodes()
+    gateways = actors.gateways_of(plan)
+    layout = gcs.find_layout(plan)
+    nodes = actors.find_nodes()
     run = gcs.find_run(plan)
     starved = [] if run is None else _starvation_notes(run, nodes)
     timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
@@ -221,7 +223,8 @@ def notes_on_ray() -> list[str]:
 
 def _starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
     """Return a note for each live node on which members are starved of CPU, with the remedy."""
-    layout, names = run.layout or Layout.first(run.plan.config), dict[gcs.Starved, list[str]]()
+    layout = run.layout or Layout.first(run.plan.config)
+    names = dict[gcs.Starved, list[str]]()
     for role, index, starved in sorted(run.starved, key=lambda each: each[:2]):
         is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
         if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
@@ -251,13 +254,16 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
     part = "takes over after it" if run.has_members else "is only a client"
     note = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {part}."
-    warnings, notes = (*status.warnings, *warning), (run.obstacle or note, *status.notes)
+    warnings = (*status.warnings, *warning)
+    notes = (run.obstacle or note, *status.notes)
     return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
 
 
 def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found: list[actors.Key]) -> EnsembleStatus:
     """Return the status that follows from members' reports and faults. ``found`` are the gateways."""
-    nodes, members, reports = [str(node) for _, node in found], seen.layout.members(seen.config), seen.reports
+    nodes = [str(node) for _, node in found]
+    members = seen.layout.members(seen.config)
+    reports = seen.reports
     views = [report.view for key, report in reports.items() if key[0] is Role.REPLICA and report.view is not None]
     tried_last = max(reports.values(), key=lambda report: report.tried_slot, default=None)
     furthest = max(reports.values(), key=lambda report: (report.is_leader, report.applied_slot), default=None)
@@ -280,7 +286,8 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
     replicas = of(Role.REPLICA)
     gateways = []
     for node in nodes:
-        report, fault = reports.get((Role.GATEWAY, node)), faults.get((Role.GATEWAY, node))
+        report = reports.get((Role.GATEWAY, node))
+        fault = faults.get((Role.GATEWAY, node))
         gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node, fault))
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports.values())

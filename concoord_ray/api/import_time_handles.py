@@ -43,7 +43,8 @@ def being_imported() -> ModuleType | None:
 
 def remember(handle: Handle[Any], module: ModuleType, create: Callable[[], Any], *, names_ensemble: bool) -> None:
     """Remember how a module's handle was created, for as long as the handle exists."""
-    key, handles = id(handle), _handles
+    key = id(handle)
+    handles = _handles
     weak = weakref.ref(handle, lambda _: handles.pop(key, None))
     handles[key] = _ModuleHandle(weak, module, create, names_ensemble)
 
@@ -56,7 +57,8 @@ def created_again(*, in_every_ensemble: bool) -> Iterator[None]:
     """
     with contextlib.ExitStack() as undo:
         for each in _handles.copy().values():
-            handle, is_imported = each.handle(), sys.modules.get(each.module.__name__) is each.module
+            handle = each.handle()
+            is_imported = sys.modules.get(each.module.__name__) is each.module
             if handle is not None and is_imported and (in_every_ensemble or not each.names_ensemble):
                 undo.callback(handle.concoord_become, handle.__copy__())
                 handle.concoord_become(each.create())

@@ -124,7 +124,8 @@ def backup(
     memory; CallTimeout if no replica returns its state in time.
     """
     check_has_members("backup()")
-    write, name = backup_writer(path), or_default(name)
+    write = backup_writer(path)
+    name = or_default(name)
     until_s = time.monotonic() + timeout_s
     connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     gcs.check_is_owner(name, "backup()")
@@ -185,7 +186,8 @@ def recover(
     """
     check_has_members("recover()")
     check_name(name := or_default(name))
-    given, wall_ns = with_environment(settings), checked_time(at)
+    given = with_environment(settings)
+    wall_ns = checked_time(at)
     if not ray.is_initialized():
         ray.init()
     actors.check_is_in_cluster("recover()")
@@ -257,12 +259,14 @@ def restore(
     """
     check_has_members("restore()")
     actors.check_is_in_cluster("restore()")
-    until_s, wall_ns = time.monotonic() + timeout_s, checked_time(at)
+    until_s = time.monotonic() + timeout_s
+    wall_ns = checked_time(at)
     name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)
     if at is None and source is None:
         raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
     connection = connection_to(or_default(ensemble))
-    run, client = _current_run(connection.plan), connection.client
+    run = _current_run(connection.plan)
+    client = connection.client
     plan = run.plan
     gcs.check_own_release(plan.name, "restore()")
     if not run.has_members:
@@ -309,7 +313,8 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
     members = {object_id for group in groups for object_id in group.objects}
     if case := next((each for each in machine.quarantined if each.object_id in members), None):
         raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
-    command, most_bytes = machine.reinstatement(info, to, plan.ensemble), plan.config.max_payload_bytes
+    command = machine.reinstatement(info, to, plan.ensemble)
+    most_bytes = plan.config.max_payload_bytes
     if len(command.group) > most_bytes:
         raise FrameTooLarge(
             f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
@@ -334,7 +339,8 @@ def _new_plan(
     others = (0 if each is None else each.generation for each in (old, last.archived))
     generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
     rescued = _rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
-    ensemble, secret = recovered_id(last.saved.ensemble, secrets.token_hex(16)), gcs.new_secret()
+    ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
+    secret = gcs.new_secret()
     return Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
 
 
@@ -401,7 +407,8 @@ def _rescue(old: Plan, saved: SavedState) -> Rescued:
         else:  # Also if this machine is not one of those with the data.
             directory = tempfile.mkdtemp(prefix="concoord-recovery-")
     make_directory(path := Path(directory, f"{Role.REPLICA}-rescued"))
-    log, slot = LogFiles(path), saved.first_slot
+    log = LogFiles(path)
+    slot = saved.first_slot
     if saved.snapshot:
         write_file(snapshot_path(path, slot), saved.snapshot, ensemble=old.ensemble, slot=slot)
     log.append(Segment(saved.ensemble, slot, saved.values))

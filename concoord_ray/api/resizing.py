@@ -119,7 +119,8 @@ def find_node(text: str | None) -> str:
         return [node_id for node_id, node in nodes.items() if name in (node[key] for key in keys)]
 
     if text is None:  # Ray's own "this node" is the head for a driver on a machine without a node.
-        text, found = socket.gethostname(), named(socket.gethostname())
+        text = socket.gethostname()
+        found = named(socket.gethostname())
         if len(found) > 1:
             found = named(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
     else:
@@ -150,7 +151,8 @@ def drain(node_id: str, timeout_s: float) -> None:
 
 
 def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
-    held, tell_at_s = "", 0.0
+    held = ""
+    tell_at_s = 0.0
     while (run := gcs.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
         now_s = time.monotonic()
         held = run.obstacle if run.waits_for == Reason.HOLDERS else held

@@ -87,7 +87,8 @@ def restart(
     restart whose members have started goes on. A second restart waits for the first. Safe to repeat.
     """
     check_has_members("restart()")
-    name, until_s = or_default(name), time.monotonic() + timeout_s
+    name = or_default(name)
+    until_s = time.monotonic() + timeout_s
     if not ray.is_initialized():
         ray.init()
     actors.check_is_in_cluster("restart()")
@@ -154,7 +155,9 @@ def _serving(name: str, run_id: str | None = None) -> Run:
 
 def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
     """Return the plan of the run that is to replace ``old``. Raises ConfigurationError if none can."""
-    plan, before, run_id = old.plan, old.plan.config, gcs.new_run_id()
+    plan = old.plan
+    before = old.plan.config
+    run_id = gcs.new_run_id()
     size = {} if old.layout is None else (old.layout.wanted or old.layout.size)._asdict()
     config = config_of(**asdict(before) | size | {name: each for name, each in settings.items() if each is not None})
     if is_older(RELEASE, old.release):
@@ -243,7 +246,8 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
             break
     controller.wake.remote()
     _await(lambda: bool((report := archive_requests.find_report(old)) and report.is_over), until_s, "The release")
-    last, claim = archive_requests.chain_of(old).last(), Begin(OwnershipState.CLAIMING, plan.ensemble, Secret.KEPT)
+    last = archive_requests.chain_of(old).last()
+    claim = Begin(OwnershipState.CLAIMING, plan.ensemble, Secret.KEPT)
     if last is None or last.successor != successor or run.ownership is None:
         raise ConfigurationError("Another cluster has taken its archive meanwhile.")
     record = ownership.begun(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
@@ -292,7 +296,8 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
 
 def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> Run:
     """Make the waiting run of ``plan`` the current one, and put that of ``old`` beside it. Return the latter."""
-    waiting, former = gcs.find_run(plan), gcs.find_run(old)
+    waiting = gcs.find_run(plan)
+    former = gcs.find_run(old)
     if waiting is not None and former is not None and gcs.replace_beside(plan.name, waiting, former):
         while (run := gcs.find_run(old)) is not None and run.phase is Phase.RUNNING:
             if gcs.succeed(run, as_current(waiting)):
@@ -321,10 +326,12 @@ def _tidy(beside: Run) -> None:
         gcs.replace_beside(beside.plan.name, beside, None)
         members.sweep(beside.plan.name)
         return
-    winner, loser = current, beside
+    winner = current
+    loser = beside
     if beside.view is not None and current.view is None and current.ownership is None:
         _bring_back(beside, current)
-        winner, loser = beside, current
+        winner = beside
+        loser = current
     elif beside.view is not None:
         _complete(beside, current)
     if gcs.replace_beside(beside.plan.name, beside, None):
@@ -333,7 +340,8 @@ def _tidy(beside: Run) -> None:
 
 def _bring_back(former: Run, failed: Run) -> None:
     """Restart the former run's processes, which have stopped serving but have their data. Then make it current."""
-    plan, running = former.plan, actors.running_members(former.plan)
+    plan = former.plan
+    running = actors.running_members(former.plan)
 
     def find_processes() -> set[tuple[str, int]]:
         return {(each.node_id, each.pid) for each in _describe(plan, running)}
@@ -352,7 +360,8 @@ def _complete(former: Run, current: Run) -> None:
 
     After a new secret, the old gateways go on until their clients leave.
     """
-    old, plan = former.plan, current.plan
+    old = former.plan
+    plan = current.plan
     _await_leader(plan, _TIDY_S / 2)
     if old.secret != plan.secret:
         return

@@ -34,7 +34,10 @@ from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.thread_pool import ThreadPool
 
-_LOG, _SNAPSHOTS, _FENCED, _UPDATES = "log", "snapshots", "fenced", "updates"
+_LOG = "log"
+_SNAPSHOTS = "snapshots"
+_FENCED = "fenced"
+_UPDATES = "updates"
 #: The number of manifests that a restore downloads at once.
 AT_ONCE = 16
 #: How many further manifests a search tries in place of one that is damaged or missing.
@@ -213,7 +216,8 @@ class Chain:
             # A log is replayed on a snapshot of its own ensemble and release.
             is_same = previous and (previous.owner.ensemble, previous.owner.release) == (run.ensemble, run.release)
             if seed and not is_same:
-                slot, so_far = header(seed).next_slot, (manifest.effort_bytes, manifest.age_s)
+                slot = header(seed).next_slot
+                so_far = (manifest.effort_bytes, manifest.age_s)
                 first = SnapshotRef(manifest.number, slot, run.run_id, len(seed), now_ns, *so_far)
                 self.upload(first, seed, run.ensemble)
                 manifest = replace(manifest, next_slot=slot, snapshot=first, wall_ns=time.time_ns())
@@ -280,7 +284,8 @@ class Chain:
     def _snapshot(self, snapshot: SnapshotRef | None) -> bytes:
         if snapshot is None:
             return b""
-        url, data = self.bucket.url_of(snapshot.key), self.bucket.get(snapshot.key)
+        url = self.bucket.url_of(snapshot.key)
+        data = self.bucket.get(snapshot.key)
         if data is None:
             raise StorageCorrupt(f"{url} is missing.")
         found, content = parse_file(data, url)
@@ -318,7 +323,8 @@ class Chain:
             if manifest is None and middle + _NEIGHBOURS < high:  # Retention has deleted these manifests.
                 low = middle + 1
             elif manifest is not None and is_early(manifest):
-                low, found = manifest.number + 1, manifest
+                low = manifest.number + 1
+                found = manifest
             else:
                 high = middle - 1
         return found

@@ -30,7 +30,9 @@ from concoord_ray.protocol.version_compatibility import RELEASE, UNNAMED, is_old
 
 logger = logging.getLogger(__name__)
 
-_REQUEST, _ANSWER, _OFFERS = "guests/request", "guests/answer", "guests/offers"
+_REQUEST = "guests/request"
+_ANSWER = "guests/answer"
+_OFFERS = "guests/offers"
 _CIPHER = HPKE.AEAD.CHACHA20_POLY1305
 
 

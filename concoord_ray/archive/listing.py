@@ -68,7 +68,8 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
             faults.append(str(error))
             return None
 
-    keys, oldest = chain.snapshot_keys(), chain.oldest(last)
+    keys = chain.snapshot_keys()
+    oldest = chain.oldest(last)
     with ThreadPool(_AT_ONCE, "concoord-archive") as pool:
         manifests = dict(zip(keys, pool.map(read, keys.values()), strict=True))
     after_gaps = {each.number: each for each in manifests.values() if each and each.follows_gap}

@@ -196,7 +196,8 @@ def encode_manifest(manifest: Manifest) -> bytes:
 
 def decode_manifest(data: bytes, number: int, origin: str) -> Manifest:
     """Decode the manifest with this number. Raises StorageCorrupt, which names ``origin``, unless it is as written."""
-    checked, checksum = memoryview(data)[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    checked = memoryview(data)[:-_CHECKSUM_BYTES]
+    checksum = data[-_CHECKSUM_BYTES:]
     if not data.startswith(_MAGIC) or blake2b(checked, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         raise StorageCorrupt(f"{origin} is damaged: it does not match its checksum.")
     try:

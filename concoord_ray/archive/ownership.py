@@ -462,7 +462,8 @@ def _await_successor(record: OwnershipRecord, release: Manifest) -> Follow | Wai
 
 def _following(record: OwnershipRecord, run_id: str, members: tuple[Contact, ...]) -> Follow | None:
     """Return the step that points the clients at these members, or None if there is nothing new to tell them."""
-    owner, known = RemoteOwner.of(run_id, members), record.remote_owner
+    owner = RemoteOwner.of(run_id, members)
+    known = record.remote_owner
     is_known = known is not None and known.run_id == run_id and owner.registries in ((), known.registries)
     return None if is_known else Follow(owner)
 
@@ -523,7 +524,8 @@ def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
 
 def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     """Decide for a cluster that finds the archive empty or released, or its owner gone."""
-    last, run = seen.last, record.run
+    last = seen.last
+    run = record.run
     is_released = last is not None and last.kind is ManifestKind.RELEASE
     if last is not None and is_released and _is_reserved(record, seen, last):
         return _await_successor(record, last)
@@ -547,7 +549,8 @@ def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
 
 def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
     """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
-    owner, run = last.owner, record.run
+    owner = last.owner
+    run = record.run
     may_succeed = _may_own(record, seen) and not is_older(RELEASE, owner.release)
     state = OwnershipState.GUEST if may_succeed else OwnershipState.CLIENT
     asks = may_succeed and record.desired is DesiredState.OWN

@@ -41,7 +41,8 @@ class _Search:
     def __init__(self, chain: Chain, wall_ns: int) -> None:
         self._chain = chain
         self._wall_ns = wall_ns
-        self._first, self._last = chain.first_number(), chain.last_number()
+        self._first = chain.first_number()
+        self._last = chain.last_number()
         self._timeline = Timeline(self._stretches())
 
     def result(self) -> _Cut:
@@ -74,9 +75,11 @@ class _Search:
 
     def _cut(self, index: int) -> _Cut:
         """Return the state at the wall time, within the stretch that has this index."""
-        chain, wall_ns = self._chain, self._wall_ns
+        chain = self._chain
+        wall_ns = self._wall_ns
         stretch, *later = self._timeline.stretches[index : index + 2]
-        low, high = max(self._first, stretch.first_manifest), later[0].first_manifest - 1 if later else self._last
+        low = max(self._first, stretch.first_manifest)
+        high = later[0].first_manifest - 1 if later else self._last
         manifest = chain.search(low, high, self._is_early)
         if manifest is None and low > self._first:
             manifest = chain.read(low - 1)

@@ -80,17 +80,21 @@ def continued(
         last = found[-1]
         jump_ns = wall_ns - last.end_ns if last.offset_ns is None else offset_ns - last.offset_ns
         if -SKEW_NS <= jump_ns <= SKEW_NS:
-            last.end_ns, last.offset_ns = max(last.end_ns, wall_ns), offset_ns
+            last.end_ns = max(last.end_ns, wall_ns)
+            last.offset_ns = offset_ns
         elif last.offset_ns is None:
             found.append(Stretch(manifest, slot, wall_ns, wall_ns, offset_ns))
         else:
             # The jump was at some moment since the last reading. No slot is from that period, so both stretches get it.
-            begin_ns, end_ns = last.end_ns + jump_ns, wall_ns - jump_ns
+            begin_ns = last.end_ns + jump_ns
+            end_ns = wall_ns - jump_ns
             # If wall time has not gone back, ensemble time may have leapt instead, as it does on a leader that still
             # replays its log. Then neither stretch may reach beyond the other's reading.
             if wall_ns >= last.end_ns - SKEW_NS:
-                begin_ns, end_ns = max(begin_ns, last.end_ns), min(end_ns, wall_ns)
-            begin_ns, last.end_ns = min(begin_ns, wall_ns), max(end_ns, last.end_ns)
+                begin_ns = max(begin_ns, last.end_ns)
+                end_ns = min(end_ns, wall_ns)
+            begin_ns = min(begin_ns, wall_ns)
+            last.end_ns = max(end_ns, last.end_ns)
             is_stop = may_have_stopped and jump_ns > 0
             found.append(Stretch(manifest, slot, begin_ns, wall_ns, offset_ns, 0 if is_stop else jump_ns))
     return tuple(found)

@@ -140,10 +140,14 @@ class ChainWriter:
         """Forget the end of the chain, because another replica may lead and write."""
         self.flushed_slot = applied_slot  # A follower may have skipped a flush, by taking a snapshot from a peer.
         if not self.is_over:
-            self.last, self.has_written, self._has_failed = None, False, False
-            self._written_at_s, self._born_at_s = -math.inf, None
+            self.last = None
+            self.has_written = False
+            self._has_failed = False
+            self._written_at_s = -math.inf
+            self._born_at_s = None
         if self._stage is not _Stage.UPLOADING:
-            self._coming, self._stage = None, _Stage.NONE
+            self._coming = None
+            self._stage = _Stage.NONE
 
     def may_end(self, replica: Replica, now_s: float) -> bool:
         """Return whether a leader that was asked to end the run stops serving after its next manifest.
@@ -162,7 +166,8 @@ class ChainWriter:
 
     def is_manifest_due(self, replica: Replica, now_s: float) -> bool:
         """Return whether to write a manifest now."""
-        last, since_s = self.last, now_s - self._written_at_s
+        last = self.last
+        since_s = now_s - self._written_at_s
         if last is None or self.is_over:
             return False
         if self._has_failed:
@@ -171,7 +176,8 @@ class ChainWriter:
             return True
         if self.may_end(replica, now_s) or (replica.is_ending and since_s >= _INTERVAL_S):  # See ``progress_at_s``.
             return True
-        applied_slot, uploaded = replica.truncation.applied_slot, self._uploaded(replica)
+        applied_slot = replica.truncation.applied_slot
+        uploaded = self._uploaded(replica)
         if self._may_release(replica) or (uploaded is not None and (replica.is_ending or self.wanted_slot)):
             return True
         has_news = self._continues(replica.learner) and applied_slot > last.next_slot
@@ -185,10 +191,14 @@ class ChainWriter:
         The segment has only executed slots, since no client has had a reply from a later slot. ``time_ns`` is the
         ensemble time that goes with ``wall_ns``.
         """
-        last, log, applied_slot = self.last, replica.learner, replica.truncation.applied_slot
+        last = self.last
+        log = replica.learner
+        applied_slot = replica.truncation.applied_slot
         assert last is not None
-        manifest, readings = last.following(ManifestKind.LOG, self._run, wall_ns), []
-        new, continues = self._uploaded(replica), self._continues(log)
+        manifest = last.following(ManifestKind.LOG, self._run, wall_ns)
+        readings = []
+        new = self._uploaded(replica)
+        continues = self._continues(log)
         if new is not None and not continues and new.slot >= last.next_slot:
             manifest = replace(manifest, next_slot=new.slot, follows_gap=new.slot > last.next_slot)
             readings.append(ClockReading(new.slot, new.wall_ns))
@@ -216,7 +226,8 @@ class ChainWriter:
 
     def found(self, last: Manifest, *, is_whole: bool, was_writing: bool) -> None:
         """Record the end of the chain, as found by reading it or by an attempt to write a manifest."""
-        self.last, self._has_failed = last, False
+        self.last = last
+        self._has_failed = False
         if not is_whole:
             self._missing_manifest = max(self._missing_manifest, last.first_manifest)
         self.has_written |= was_writing and self.successor is None
@@ -228,7 +239,8 @@ class ChainWriter:
 
     def failed(self, now_s: float) -> None:
         """Record that a read of the chain's end or a write has failed. A failed write may have taken effect."""
-        self._has_failed, self._written_at_s = True, now_s
+        self._has_failed = True
+        self._written_at_s = now_s
 
     def _age_s(self, last: Manifest, now_s: float) -> float:
         """Return the chain's age, not counting the time between the previous leader's last write and this leader."""
@@ -256,7 +268,8 @@ class ChainWriter:
 
     def checked(self, manifest: Manifest, missing: Collection[int] | None, now_s: float) -> None:
         """Record the check of ``manifest``: the numbers of the missing manifests, or None if the check has failed."""
-        self._checked_at_s, self._has_check_failed = now_s, missing is None
+        self._checked_at_s = now_s
+        self._has_check_failed = missing is None
         if missing:
             self._missing_manifest = max(self._missing_manifest, *missing)
         elif missing is not None:
@@ -270,12 +283,14 @@ class ChainWriter:
         One is due, among other cases, when the log since the last snapshot is as large as that snapshot, and at least
         ``snapshot_log_bytes``. So the time for a restore stays proportional to the size of the state.
         """
-        last, applied_slot = self.last, replica.truncation.applied_slot
+        last = self.last
+        applied_slot = replica.truncation.applied_slot
         if last is None or self.is_over or self._has_failed or self._stage is not _Stage.NONE:
             return
         if now_s < self._retry_at_s(replica) or applied_slot < max(last.next_slot, replica.learner.first_slot, 1):
             return
-        old, is_due = last.snapshot, True
+        old = last.snapshot
+        is_due = True
         if replica.is_ending:
             is_due = replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
         elif old is not None and self._continues(replica.learner):
@@ -286,7 +301,8 @@ class ChainWriter:
             is_due = (has_grown and age_s >= _SNAPSHOT_INTERVAL_S) or is_old or is_wanted
         if is_due:
             coming = SnapshotRef(last.number + 1, applied_slot, self._run.run_id, 0, 0, last.effort_bytes)
-            self._coming, self._stage = replace(coming, age_s=self._age_s(last, now_s)), _Stage.TAKING
+            self._coming = replace(coming, age_s=self._age_s(last, now_s))
+            self._stage = _Stage.TAKING
 
     def wants_snapshot(self, applied_slot: int) -> bool:
         """Return whether the replica is to take a snapshot now."""
@@ -305,7 +321,9 @@ class ChainWriter:
         self._stage = _Stage.UPLOADED
         self._failed_uploads = self._failed_uploads + 1 if has_failed else 0
         if has_failed:
-            self._coming, self._stage, self._upload_failed_at_s = None, _Stage.NONE, now_s
+            self._coming = None
+            self._stage = _Stage.NONE
+            self._upload_failed_at_s = now_s
         self._drop_if_superseded()
 
     def _retry_at_s(self, replica: Replica) -> float:
@@ -319,10 +337,12 @@ class ChainWriter:
 
     def _drop_if_superseded(self) -> None:
         """Forget the uploaded snapshot once the last manifest names it, or names a newer one from another leader."""
-        coming, named = self._coming, self.last and self.last.snapshot
+        coming = self._coming
+        named = self.last and self.last.snapshot
         is_covered = coming and named and (coming.first_manifest <= named.first_manifest or coming.slot < named.slot)
         if self._stage is _Stage.UPLOADED and is_covered:
-            self._coming, self._stage = None, _Stage.NONE
+            self._coming = None
+            self._stage = _Stage.NONE
 
     # The replica's log.
 
@@ -355,5 +375,6 @@ class ChainWriter:
 
 def _has_all(replica: Replica, manifest: Manifest) -> bool:
     """Return whether the snapshot that ``manifest`` names holds the final state of the run (Rule A4)."""
-    snapshot, view = manifest.snapshot, replica.view
+    snapshot = manifest.snapshot
+    view = replica.view
     return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == manifest.next_slot

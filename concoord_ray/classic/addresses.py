@@ -47,7 +47,8 @@ def _resolver(domain: str) -> Any:
     if not ip_version(address.host):
         raise ConfigurationError(f"{_NAMESERVER_VARIABLE}={where}: give the IP address of a nameserver, and its port.")
     own = resolver.Resolver(configure=False)
-    own.nameservers, own.port = [address.host], address.port
+    own.nameservers = [address.host]
+    own.port = address.port
     return own
 
 

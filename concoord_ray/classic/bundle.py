@@ -152,7 +152,8 @@ def _package_files() -> Iterator[tuple[str, bytes]]:
 def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
     """Yield the modules of the user's classes, and their proxies."""
     for location in map(locate, objects):
-        cls, top = load(location), location.module.partition(".")[0]
+        cls = load(location)
+        top = location.module.partition(".")[0]
         if location.top is not None and top in sys.stdlib_module_names:
             raise ConfigurationError(
                 f"In a bundle {location.source} would hide Python's own module {top!r}: rename it."
@@ -181,7 +182,8 @@ def _modules(location: ClassLocation) -> Iterator[Path]:
         waiting.append(package)
         beside = location.root.joinpath(*module.split("."))
         if (beside / "__init__.py").is_file():
-            package, file = module, beside / "__init__.py"
+            package = module
+            file = beside / "__init__.py"
         elif beside.with_suffix(".py").is_file():
             file = beside.with_suffix(".py")
         else:

@@ -186,7 +186,8 @@ def run(role: Role, options: argparse.Namespace) -> int:
 def _run(role: Role, options: argparse.Namespace) -> int:
     if options.logger:
         Address.parse(options.logger, LOG_PORT)
-    cls, found = None, None
+    cls = None
+    found = None
     if options.boot is None:
         cls = _load_replicated(options.objectname)
     else:
@@ -313,7 +314,8 @@ def _membership(plan: Plan, role: Role, *, may_add: bool) -> Iterator[Terminal]:
 
 
 def _leave(terminal: Terminal) -> None:
-    name, member = terminal.plan.name, f"{terminal.role} {terminal.index}"
+    name = terminal.plan.name
+    member = f"{terminal.role} {terminal.index}"
     try:
         outcome = terminal.leave(_LEAVE_TIMEOUT_S)
     except ConcoordError as error:
@@ -351,7 +353,8 @@ class _Tickets:
 
     def offer(self, name: str, object_name: str) -> None:
         """Look up the ensemble ``name`` and its object ``object_name``, and serve ``Ticket``s for them from now on."""
-        connection, info = connection_to(name), None
+        connection = connection_to(name)
+        info = None
         if object_name:
             with contextlib.suppress(NoSuchObject):  # The object was deleted, and may be created again.
                 connection, info = ask(name, Lookup(object_name))
@@ -394,7 +397,8 @@ class _MemberLog:
 
         Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
         """
-        plan, ordinal = self._terminal.plan, self._terminal.index
+        plan = self._terminal.plan
+        ordinal = self._terminal.index
         if ordinal is None:
             return
         member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]
@@ -627,7 +631,8 @@ class Terminal:
 
     def _join(self, until_s: float, may_add: bool) -> bool:
         with _turn(self.plan, until_s):
-            count, taken = self.count, _taken(self.plan)
+            count = self.count
+            taken = _taken(self.plan)
             index = next((i for i in range(count) if self._lock_name(i) not in taken), count)
             if index == count and not may_add:
                 return False

@@ -255,9 +255,12 @@ def fetch_ticket(
     Raises Unauthorized at once for a wrong token (``known_token`` has the default), and ConfigurationError for an
     invalid address, for wrong TLS settings, or if something other than an endpoint answers there.
     """
-    token, begun_s = known_token(token), time.monotonic()
+    token = known_token(token)
+    begun_s = time.monotonic()
     where = re.sub(r"\s*,\s*", ",", _text("address", where).strip())
-    until_s, pause_s, is_logged = begun_s + timeout_s, _AGAIN_S[0], False
+    until_s = begun_s + timeout_s
+    pause_s = _AGAIN_S[0]
+    is_logged = False
     while True:
         reason = ""
         for part in where.split(","):
@@ -289,8 +292,11 @@ def fetch_ticket(
 
 def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
     """Make one attempt to fetch a ``Ticket`` from the endpoint at ``address``."""
-    key, asked, contexts = token.key, secrets.token_bytes(_NONCE_BYTES), from_environment()
-    handshake, tls = ConnectorHandshake(_identity(), key), contexts[1] if contexts else None
+    key = token.key
+    asked = secrets.token_bytes(_NONCE_BYTES)
+    contexts = from_environment()
+    handshake = ConnectorHandshake(_identity(), key)
+    tls = contexts[1] if contexts else None
     try:
         with contextlib.closing(BlockingConnection(address, handshake, _MAX_FRAME_BYTES, timeout_s, tls)) as connection:
             connection.send(_encode(_Ask(asked)))

@@ -60,7 +60,9 @@ logger = logging.getLogger(__name__)
 #: once an endpoint has answered that the ensemble is starting.
 _FIND_TIMEOUT_S = 8.0
 _START_TIMEOUT_S = 180.0
-_MASTER, _UPDATE, _ROUTE53 = 1, 2, 3
+_MASTER = 1
+_UPDATE = 2
+_ROUTE53 = 3
 
 DNS_PORT = 53
 #: How long resolvers may cache an answer, including the answer that a record does not exist.
@@ -293,10 +295,12 @@ class EnsembleWatch:
             self._listing.close()
 
     def _publish(self) -> None:
-        records, now_s = self._look(), time.monotonic()
+        records = self._look()
+        now_s = time.monotonic()
         if records != self._published or now_s - self._published_at_s > _COMPARE_EVERY_S:
             self._publisher.publish(records)
-            self._published, self._published_at_s = records, now_s
+            self._published = records
+            self._published_at_s = now_s
 
     def _look(self) -> Records:
         """Query the ensemble, and return its current DNS records. Raises ConcoordError if it does not answer."""
@@ -388,7 +392,8 @@ class NameServer(Publisher):
         if query.errors or len(query.question) != 1:
             return dns.rcode.FORMERR
         (question,) = query.question
-        name, kind = question.name, question.rdtype
+        name = question.name
+        kind = question.rdtype
         is_transfer = kind in (RdataType.AXFR, RdataType.IXFR)
         if is_transfer or question.rdclass not in (IN, ANY) or not name.is_subdomain(self._domain):
             return dns.rcode.REFUSED
@@ -597,7 +602,8 @@ class Route53(_RemoteZone):
         # Route 53 lists a domain's subdomains directly after the domain, so the first other name ends the search.
         for page in pages.paginate(HostedZoneId=self._zone, StartRecordName=str(self._domain)):
             for each in page["ResourceRecordSets"]:
-                name, kind = dns.name.from_text(each["Name"]), dns.rdatatype.from_text(each["Type"])
+                name = dns.name.from_text(each["Name"])
+                kind = dns.rdatatype.from_text(each["Type"])
                 if not name.is_subdomain(self._domain):
                     return found
                 if (name in (self._domain, _service(self._domain)) or self._is_host(name)) and kind in _WRITTEN_TYPES:

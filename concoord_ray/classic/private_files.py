@@ -32,7 +32,8 @@ def users_token() -> str:
     try:
         if not path.exists():
             create_token(path)
-        mode, token = path.stat().st_mode, path.read_text(encoding="utf-8").strip()
+        mode = path.stat().st_mode
+        token = path.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeError) as error:
         raise ConfigurationError(
             f"The security token in {path} cannot be used: {error}. Fix it, {otherwise}."

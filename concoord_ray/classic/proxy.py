@@ -213,15 +213,18 @@ class _ProxiedObject(NamedTuple):
     ) -> Call:
         """Build the ``Call`` command for a method, with the given ``owner``."""
         client.tracker.note_task(owner)
-        info, encoded = self.info, self.arguments(method, args, kwargs)
+        info = self.info
+        encoded = self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()
-        target, added = info.family or info.object_id, addition_in(info, method, kwargs)
+        target = info.family or info.object_id
+        added = addition_in(info, method, kwargs)
         return Call(target, method, owner, encoded, family_keys=keys, addition=added)
 
     def arguments(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Encode the arguments of a method, or of the constructor."""
         used: list[Reference] = []
-        flags, stored = self.info.methods.get(method, 0), self.info.about.stores.get(method, ())
+        flags = self.info.methods.get(method, 0)
+        stored = self.info.about.stores.get(method, ())
         encoded = sent_arguments(flags, stored, args, kwargs, used)
         if used:
             check_ensemble(used, self.connection.client.boot.name)
@@ -326,7 +329,8 @@ class Proxy(ObjectManager, Reference):
         where, token, timeout = self._concoord_endpoint
         until_s = _until_s(timeout)
         connection, ticket = _connect(where, token, until_s)
-        name, info = self._concoord_object or ticket.object_name, ticket.object
+        name = self._concoord_object or ticket.object_name
+        info = ticket.object
         while info is None or (name and name != info.name):
             try:
                 info = _find_object(connection.client, name)
@@ -368,7 +372,8 @@ class Proxy(ObjectManager, Reference):
     def concoord_caller(self) -> tuple[Client, MakeCall]:
         if self._concoord_target.connection.client.is_gone:
             self._concoord_target = self._concoord_find()
-        target, client = self._concoord_target, self._concoord_target.connection.client
+        target = self._concoord_target
+        client = self._concoord_target.connection.client
         return client, functools.partial(target.command_of, client, current_owner())
 
 

@@ -318,7 +318,8 @@ class _Presence(Event):
 
     def add(self, member: Hashable) -> None:
         """Add a member until the caller's process or Ray task ends. If it is added again, the last caller counts."""
-        call, before = current(), self.members.get(member)
+        call = current()
+        before = self.members.get(member)
         self.members[member] = call.owner.scope
         call.effects.holds(call.owner.scope, self)
         self._leave(before)

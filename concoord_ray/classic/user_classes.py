@@ -59,7 +59,8 @@ class ClassLocation(NamedTuple):
 
         The name is ``<module>proxy``, or ``<module><class>proxy`` if the proxy of another class has taken that name.
         """
-        module, first = self.module.rpartition(".")[2] if self.top is None else self.module, ""
+        module = self.module.rpartition(".")[2] if self.top is None else self.module
+        first = ""
         with contextlib.suppress(OSError):  # No proxy exists yet. Other errors show when the proxy is written.
             first = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
         written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", first)
@@ -100,7 +101,8 @@ def locate(name: str) -> ClassLocation:
     if len(parts) < 2 or odd:
         why = f" Nothing in Python can be called {odd[0]!r}." if any(odd) else ""
         raise ConfigurationError(f"{name!r} names no class: give module.Class, such as semaphore.Semaphore.{why}")
-    module, class_name = ".".join(parts[:-1]), parts[-1]
+    module = ".".join(parts[:-1])
+    class_name = parts[-1]
     invalidate_caches()  # The module may have been written just now.
     if parts[0] != _OURS:
         for folder in ("", *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))):

@@ -623,7 +623,8 @@ def _report(target: str | int, options: argparse.Namespace) -> ObjectReport:
 
 def report_as_plain(report: ObjectReport) -> dict[str, Any]:
     """Return the report as a dictionary, for JSON."""
-    info, use = report.info, msgspec.to_builtins(report.use)
+    info = report.info
+    use = msgspec.to_builtins(report.use)
     return {
         **{name: use.pop(name) for name in ("object_id", "name", "class_name")},
         "class": report.origin,
@@ -836,7 +837,8 @@ def add_limit(parser: argparse.ArgumentParser) -> None:
 
 def _add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
     """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float."""
-    kind, (least, most) = type(default), bounds
+    kind = type(default)
+    (least, most) = bounds
 
     def parse(text: str) -> Any:
         with contextlib.suppress(ValueError):
@@ -872,7 +874,8 @@ def _repeated(look: Callable[[], _T], found: _T, interval_s: float) -> Iterator[
         yield found, fault
         time.sleep(interval_s)
         try:
-            found, fault = look(), ""
+            found = look()
+            fault = ""
         except ConcoordError as error:
             fault = str(error)
 

@@ -77,7 +77,8 @@ def run(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The page itself shows members that do not answer.
-    status, uses = partial(ensemble.status, options.name), partial(_uses, options.name, options.limit)
+    status = partial(ensemble.status, options.name)
+    uses = partial(_uses, options.name, options.limit)
     state = PageData(options.name, status, uses, partial(find_events, options.name))
     with Server(options.listen, options.port, state) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)

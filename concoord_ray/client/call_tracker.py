@@ -280,7 +280,8 @@ class CallTracker(LeaderClient):
             return
         entry = call.entry
         if call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
-            call.deadline_s, call.timer = self._patient_until_s, None
+            call.deadline_s = self._patient_until_s
+            call.timer = None
             self.set_timer(call)
         elif call.flags & GIVES_BACK:
             call.fail(self._late())
@@ -305,7 +306,8 @@ class CallTracker(LeaderClient):
         else:
             if call.state is not CANCELLING and call.state is not DONE:
                 self._leave_state(call)
-                call.state, self._cancelling[entry.session, entry.seq] = CANCELLING, call
+                call.state = CANCELLING
+                self._cancelling[entry.session, entry.seq] = call
                 self._send_own(Cancel(entry.seq), entry.session)
                 self._order.remove(call)  # Only now: later calls wait for the ``Cancel`` in its place.
             # Only now, or the caller's next call could take effect before this one.
@@ -405,7 +407,8 @@ class CallTracker(LeaderClient):
         if reply.output:
             self.show_output(reply.output)
         if call.flags & PARKS and call.ending is None:
-            call.state, self._answered[call] = ANSWERED, None
+            call.state = ANSWERED
+            self._answered[call] = None
         else:
             self._acknowledge(call)
         call.end(reply)
@@ -428,13 +431,17 @@ class CallTracker(LeaderClient):
         """
         ensemble = self.messenger.boot.ensemble
         if self._loss is _Loss.NONE and is_recovery(former, ensemble):
-            self._former_ensemble, self._loss = former, _Loss.UNTOLD
+            self._former_ensemble = former
+            self._loss = _Loss.UNTOLD
         elif self._loss is _Loss.NONE and former == ensemble and left_session != OWN:
-            self._former_ensemble, self._former_session, self._loss = former, left_session, _Loss.POSSIBLE
+            self._former_ensemble = former
+            self._former_session = left_session
+            self._loss = _Loss.POSSIBLE
 
     def closed_error(self, *, may_have_run: bool, gives_back: bool = False) -> ConcoordError:
         """Return the error for a call that has not ended when this client is closed."""
-        name, again = self.messenger.boot.name, "Get the object again with concoord.get(...)"
+        name = self.messenger.boot.name
+        again = "Get the object again with concoord.get(...)"
         if self.is_recovered:
             return _replaced_error(name, may_have_run=may_have_run, gives_back=gives_back)
         what = f"This process's connection to ensemble {name!r} was closed"
@@ -486,7 +493,8 @@ class CallTracker(LeaderClient):
         if self._is_to_tell(call):
             self._tell_of_loss(call)
         elif call.session or self._must_report_expiry:
-            call.state, self._must_report_expiry = DONE, False
+            call.state = DONE
+            self._must_report_expiry = False
             call.fail(_expiry_for(call, _LOST if call.session else _EXPIRED))
         elif call.state is not DONE:
             call.state = QUEUED
@@ -521,7 +529,8 @@ class CallTracker(LeaderClient):
 
     def _tell_of_loss(self, call: PendingCall) -> None:
         """Fail a call with the one SessionExpired of a loss, once the ensemble has said what was kept."""
-        boot, former = self.messenger.boot, self._former_ensemble
+        boot = self.messenger.boot
+        former = self._former_ensemble
 
         def tell(question: PendingCall) -> None:
             assert question.ending is not None
@@ -537,7 +546,8 @@ class CallTracker(LeaderClient):
                 self._forget_loss()
                 call.fail(_expiry_for(call, text))
 
-        call.state, self._loss = DONE, _Loss.TELLING
+        call.state = DONE
+        self._loss = _Loss.TELLING
         question = PendingCall(KeptUntil(former), readonly=True)
         question.on_end = tell
         self._start(question)
@@ -551,11 +561,14 @@ class CallTracker(LeaderClient):
                     self._forget_loss()
 
         question = PendingCall(HasGrants(self._former_session), readonly=True)
-        question.session, question.on_end = session, go_on
+        question.session = session
+        question.on_end = go_on
         self._send(question)
 
     def _forget_loss(self) -> None:
-        self._loss, self._former_ensemble, self._former_session = _Loss.NONE, "", OWN
+        self._loss = _Loss.NONE
+        self._former_ensemble = ""
+        self._former_session = OWN
 
     def _send_own(self, command: Command, session: int | None) -> PendingCall | None:
         """Send a command that no caller waits for, such as ``Cancel``. Return None instead if ``session`` has ended."""
@@ -627,7 +640,9 @@ class CallTracker(LeaderClient):
             call.fail(_expiry_for(call, decode_refusal(reply.payload).message))
         elif is_refused_as(reply, Overloaded) and self._may_retry_later(call):
             self._finish(call)
-            call.state, call.entry, call.may_be_sent = QUEUED, None, False
+            call.state = QUEUED
+            call.entry = None
+            call.may_be_sent = False
             self._overloaded[call] = None
             return
         elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
@@ -653,7 +668,9 @@ class CallTracker(LeaderClient):
 
     def _send_again(self, call: PendingCall) -> None:
         """Let a call that has had no effect wait for a new number, ahead of the calls that were made after it."""
-        call.state, call.entry, call.may_be_sent = QUEUED, None, False
+        call.state = QUEUED
+        call.entry = None
+        call.may_be_sent = False
         call.queued_at_s = time.monotonic()
         self._order.put_back(call)
 
@@ -692,7 +709,8 @@ class CallTracker(LeaderClient):
                 self._acknowledge(call)
 
     def _acknowledge(self, call: PendingCall) -> None:
-        session, entry = self._session, call.entry
+        session = self._session
+        entry = call.entry
         if session is not None and entry is not None and session.id == entry.session and not call.readonly:
             session.acknowledge(entry.seq, time.monotonic())
         call.state = DONE
@@ -762,7 +780,8 @@ class CallTracker(LeaderClient):
 
     def _give_up(self, call: PendingCall) -> None:
         """Fail a call that has timed out, with an error that says what delayed it. Cancel it if it may have run."""
-        requests, entry = self.requests, call.entry
+        requests = self.requests
+        entry = call.entry
         why = "concoord.status() shows the leader and what it is executing."
         if call in self._held_calls:
             why = "It waited for an ObjectRef among its arguments, or those of an earlier call to the same object."
@@ -781,7 +800,8 @@ class CallTracker(LeaderClient):
         """Request a session, unless there is one or a request is in flight."""
         # The writes of the last session may yet be refused and sent again, and then they must come first.
         if self._session is None and not self._order.has_writes:
-            now_s, nonce = time.monotonic(), secrets.randbits(62) + 1
+            now_s = time.monotonic()
+            nonce = secrets.randbits(62) + 1
             self._session = ClientSession(
                 self.requests, self._config, nonce=nonce, description=self._description, now_s=now_s
             )
@@ -828,12 +848,15 @@ class CallTracker(LeaderClient):
         try:
             number = unpack(ending)
         except ConcoordError as error:  # No leader, or too many sessions.
-            self._session, self.refusal = None, error
+            self._session = None
+            self.refusal = error
             self._fail_queued([*self._order.unsent(), *self._overloaded], error)
             return
-        self.refusal, self._must_report_expiry = None, False
+        self.refusal = None
+        self._must_report_expiry = False
         session.opened(number)
-        last, self._last_session = self._last_session, number
+        last = self._last_session
+        self._last_session = number
         if last != OWN:
             self._send_own(Keep(OWN, Keeping.GOES_ON, last_session=last), number)
         elif self._loss is _Loss.POSSIBLE:
@@ -849,7 +872,8 @@ class CallTracker(LeaderClient):
                 self.cancel(call, error)
 
     def _retry_queued(self, now_s: float) -> None:
-        overloaded, self._overloaded = self._overloaded, {}
+        overloaded = self._overloaded
+        self._overloaded = {}
         for call in overloaded:
             self._start(call)
         if not self._order.has_unsent:
@@ -866,7 +890,8 @@ class CallTracker(LeaderClient):
         """Forget a session that has ended. Return True if it held nothing, so that no caller needs an error."""
         is_harmless: bool = decode_refusal(refusal.payload).was_idle
         if refusal.session == self.session_id:
-            self._session, self._must_report_expiry = None, not is_harmless
+            self._session = None
+            self._must_report_expiry = not is_harmless
         if call is not None and call.ending is None and refusal.session == self._last_session:
             self._must_report_expiry = False
         return is_harmless
@@ -879,7 +904,8 @@ class CallTracker(LeaderClient):
         """End all unfinished calls and stop, since the ensemble no longer exists. ``following`` may take its name."""
         self.replaced_by(following)
         self._former_session = self.left_session
-        self._session, self.is_gone = None, True
+        self._session = None
+        self.is_gone = True
         self._on_stop()
         self.abandon()
 
@@ -899,7 +925,8 @@ class CallTracker(LeaderClient):
         self._give_up_timed_out(now_s)
         self._end_tasks()
         while self.unused:
-            holds, self.unused[:_LET_GO_AT_ONCE] = tuple(self.unused[:_LET_GO_AT_ONCE]), []
+            holds = tuple(self.unused[:_LET_GO_AT_ONCE])
+            self.unused[:_LET_GO_AT_ONCE] = []
             self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, holds), flags=GIVES_BACK))
         if now_s >= self._retry_at_s:
             self._retry_at_s = now_s + self._config.retransmit_interval_s

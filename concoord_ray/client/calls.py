@@ -219,7 +219,8 @@ class PendingCall:
         self.flags = flags
         self.about = about
         if timeout_s is not None:
-            self.timeout_s, self.deadline_s = timeout_s, time.monotonic() + timeout_s
+            self.timeout_s = timeout_s
+            self.deadline_s = time.monotonic() + timeout_s
         if wait_s is not None:
             self.wait_s = wait_s
 
@@ -255,7 +256,8 @@ class PendingCall:
                 self.timer.cancel()
             if self.wait_timer is not None:
                 self.wait_timer.cancel()
-            on_end, self.on_end = self.on_end, None
+            on_end = self.on_end
+            self.on_end = None
             if on_end is not None:
                 on_end(self)
 
@@ -305,7 +307,8 @@ def sent_arguments(
     if stored:
         args, kwargs = make_arguments_opaque(stored, args, kwargs)
     if flags & _BY_RECEIPT:
-        args, kwargs = tuple(map(receipt_of, args)), {name: receipt_of(each) for name, each in kwargs.items()}
+        args = tuple(map(receipt_of, args))
+        kwargs = {name: receipt_of(each) for name, each in kwargs.items()}
     return encode_arguments(args, kwargs, used)
 
 
@@ -506,7 +509,8 @@ class Window:
         """
         if not self.is_full or call.flags & GIVES_BACK:
             return
-        patience, sleeper = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over), Sleeper()
+        patience = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
+        sleeper = Sleeper()
         while self.is_full:
             is_late = patience.is_over() or time.monotonic() > (call.deadline_s or math.inf)
             if self._is_for_parking or asyncio._get_running_loop() is not None or is_late:

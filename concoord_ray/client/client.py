@@ -358,7 +358,9 @@ class Client:
         Raises QuorumLost or Overloaded if no session is open after ``timeout_s``, not counting a hand-over. Raises
         ConfigurationError if the ensemble has another version of the protocol or of Python.
         """
-        tracker, sleeper, patience = self.tracker, Sleeper(), PausingTimeout(timeout_s, self.tracker.is_handing_over)
+        tracker = self.tracker
+        sleeper = Sleeper()
+        patience = PausingTimeout(timeout_s, self.tracker.is_handing_over)
         while tracker.session_id is None:
             self.check_open()
             if isinstance(tracker.refusal, ConfigurationError):

@@ -261,7 +261,8 @@ class ContextManager:
         __aexit__ = _ExitFunction(_leave_async)
 
     async def _enter_async(self, taking: Taking, block: _BlockState) -> Any:
-        client, window = taking.client, taking.client.windows[PARKS]
+        client = taking.client
+        window = taking.client.windows[PARKS]
         try:
             window.wait(block.acquire)
             window.enter(block.acquire)
@@ -317,7 +318,9 @@ class ContextManager:
         if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
             release.end(NO_RESULT)
             block.acquire.has_raised = True
-        block.release, block.grant, block.release_each = release, grant, taking.release_each
+        block.release = release
+        block.grant = grant
+        block.release_each = taking.release_each
         block.acquire.is_taken = True
         if not block.is_bare:
             block.context.enter()
@@ -340,7 +343,9 @@ class ContextManager:
             block = self._blocks[owner].pop()
             if not self._blocks[owner]:
                 del self._blocks[owner]
-        taking, block.taking, release = block.taking, None, block.release
+        taking = block.taking
+        block.taking = None
+        release = block.release
         if taking is None or release is None:
             raise RuntimeError(f"{self!r} was exited, but was not entered")
         client = taking.client
@@ -483,7 +488,8 @@ class WaitFor:
     """The ``wait_for`` method of a condition."""
 
     def __init__(self, condition: ObjectManager) -> None:
-        self._condition, self._about = condition, condition.concoord_info()
+        self._condition = condition
+        self._about = condition.concoord_info()
 
     def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
         """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
@@ -604,9 +610,11 @@ class GrantValue(Acquisition):
 
     @override
     def _entered(self, taking: Taking, block: _BlockState) -> Any:
-        result, self._is_reused = super()._entered(taking, block), self._id is not None
+        result = super()._entered(taking, block)
+        self._is_reused = self._id is not None
         if block.release is not None and not self._is_reused:
-            self._block, self._result = block, result
+            self._block = block
+            self._result = result
             self._id = replace(block.context.id, is_exact=True, session=block.release.session)
         return result
 
@@ -637,7 +645,8 @@ class GrantValue(Acquisition):
             raise RuntimeError(f"This grant was entered twice. {_ONCE}" if self._id else "Acquire this grant first.")
         if self._is_released:
             raise GrantLost(f"This grant of {self!r} was released already.")
-        is_release, rest = method == "release", None
+        is_release = method == "release"
+        rest = None
         if is_release and (args or kwargs):
             raise TypeError("release() of a grant takes no arguments: it releases all of the grant")
         try:
@@ -679,7 +688,8 @@ class ForWith:
 
     def __call__(self, timeout: Any = None, **kwargs: Any) -> Any:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
-        name, parameters = self._name, self._calls.parameters
+        name = self._name
+        parameters = self._calls.parameters
         if unknown := next((each for each in kwargs if each not in parameters), None):
             raise TypeError(
                 f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(parameters)}. To try "

@@ -66,7 +66,8 @@ class BlockContext:
 
 def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> BlockId | None:
     """Return the ``block`` of a call that names no grant."""
-    key, job = _key(client, info), job_of(caller, is_acquire=flags & TAKES != 0)
+    key = _key(client, info)
+    job = job_of(caller, is_acquire=flags & TAKES != 0)
     blocks = [each.id for each in _blocks.get() if key in each.objects and not each.is_left_by(caller)]
     block = BlockId("", _job.get()[2], job=job) if _job.get()[0] == caller else None
     if blocks:

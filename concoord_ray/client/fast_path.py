@@ -220,7 +220,8 @@ class FastPath:
             self._open_at_s = time.monotonic() + _OPEN_AGAIN_S
             return
         self._free.append(connection)
-        self.connection, self._open_at_s = weakref.ref(connection), 0.0
+        self.connection = weakref.ref(connection)
+        self._open_at_s = 0.0
         if self._is_closed:
             self.close()
 

@@ -127,7 +127,8 @@ class GatewayRole(LeaderClient):
         this call again, together with ``collect``.
         """
         mailbox = self._mailbox(key)
-        mailbox.result, mailbox.token = result, token
+        mailbox.result = result
+        mailbox.token = token
         mailbox.is_discarded = mailbox.is_discarded or asyncio.Event()
         mailbox.is_ready.set()
         await mailbox.is_discarded.wait()
@@ -178,7 +179,8 @@ class GatewayRole(LeaderClient):
         for message in messages:
             if type(message) is Post:
                 mailbox = self._mailbox(message.key)
-                mailbox.client, mailbox.result = source, message.result
+                mailbox.client = source
+                mailbox.result = message.result
                 mailbox.is_ready.set()
             elif type(message) is RefUpdate:
                 self._clients[source] = time.monotonic()
@@ -211,7 +213,8 @@ class GatewayRole(LeaderClient):
 
     @override
     def ended(self, ending: Ending) -> None:
-        client, session = self._opening.pop(ending.seq, None), self._dying.pop(ending.seq, None)
+        client = self._opening.pop(ending.seq, None)
+        session = self._dying.pop(ending.seq, None)
         if client is not None and isinstance(ending, Reply):
             self.messenger.send(client, ending)
         elif session is not None and isinstance(ending, Failed):  # No leader: retry.
@@ -283,7 +286,8 @@ class GatewayClient:
 
     def use(self) -> None:
         """Connect to the gateway, or postpone the idle disconnect if this process is connected already."""
-        was_idle, self._idle_at_s = self._idle_at_s is None, time.monotonic() + _LINGER_S
+        was_idle = self._idle_at_s is None
+        self._idle_at_s = time.monotonic() + _LINGER_S
         if was_idle:
             self.dial()
 
@@ -305,7 +309,8 @@ class GatewayClient:
 
         The gateway may be new. So it is sent this process's pid, and the keys and results of all unresolved refs.
         """
-        self.boot, self.member = self._node.boot, gateway
+        self.boot = self._node.boot
+        self.member = gateway
         self._to_announce = list(self.calls)
         self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
         self.watch(self._session)
@@ -356,7 +361,8 @@ class GatewayClient:
         for key in resolved:
             if self.calls.pop(key, None) is None:  # ``add`` has not run for this key yet: retry at the next tick.
                 self.resolved.append(key)
-        pending, self._to_announce = [key for key in self._to_announce if key in self.calls], []
+        pending = [key for key in self._to_announce if key in self.calls]
+        self._to_announce = []
         if self.member is not None and (pending or resolved or now_s >= self._update_at_s):
             self._update_at_s = now_s + _UPDATE_INTERVAL_S
             step = max(1, self._node.boot.config.max_payload_bytes // (2 * _KEY_BYTES))

@@ -54,7 +54,8 @@ class LeaderClient(MessageHandler):
 
     def why_unreachable(self) -> Absence:
         """Return why no replica is connected."""
-        name, directory = self.messenger.boot.name, self.messenger.directory
+        name = self.messenger.boot.name
+        directory = self.messenger.directory
         if (refusal := self._other_version()) is not None:
             return Absence(f"ensemble {name!r} has another version", str(refusal))
         status = f"concoord.status({name!r})"
@@ -93,7 +94,8 @@ class LeaderClient(MessageHandler):
         """Send what the request sender has queued, and report the calls that ended."""
         requests = self.requests
         while requests.outbox or requests.endings:
-            outbox, requests.outbox = requests.outbox, []
+            outbox = requests.outbox
+            requests.outbox = []
             for each in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
                 index, message = each
                 if type(message) not in URGENT:
@@ -101,7 +103,8 @@ class LeaderClient(MessageHandler):
                 elif (replica := self._replicas.get(index)) is not None:
                     self.messenger.send(replica, message)
             self._send_held()
-            endings, requests.endings = requests.endings, []
+            endings = requests.endings
+            requests.endings = []
             for ending in endings:
                 self.ended(ending)
 
@@ -111,7 +114,9 @@ class LeaderClient(MessageHandler):
         Messages for an earlier leader are dropped, since the request sender has queued them again for the present
         leader.
         """
-        held, peers, replica = self._held, self.messenger.peers, self.leader
+        held = self._held
+        peers = self.messenger.peers
+        replica = self.leader
         while held:
             index, message = held[0]
             if replica is not None and index == replica.index:

@@ -270,7 +270,9 @@ class Leadership:
         leader = next(reversed(self._leading), None)
         if leader == self.leader:
             return
-        self.leader, self._heard_at_s, self._progress_at_s = leader, now_s, None
+        self.leader = leader
+        self._heard_at_s = now_s
+        self._progress_at_s = None
         if leader is None:
             self._leaderless_since_s = now_s
 
@@ -464,7 +466,8 @@ class RequestSender:
 
     def take_lost_acks(self, session: int) -> list[Acks]:
         """Remove and return the acknowledgements that ``drop`` has saved for ``session``, to be sent again."""
-        lost, self._lost_acks = self._lost_acks, []
+        lost = self._lost_acks
+        self._lost_acks = []
         return [acks for lost_by, acks in lost if lost_by == session]
 
     def drop(self, entry: Entry) -> None:
@@ -488,7 +491,8 @@ class RequestSender:
             self.endings.append(reply)
         self._busy_since_s = None
         if reply.seq > 0 and reply.session:
-            self.replied_at_s, self._replied_seq = now_s, reply.seq
+            self.replied_at_s = now_s
+            self._replied_seq = reply.seq
         if self._waiting:
             self._send_waiting(1)
 
@@ -520,7 +524,8 @@ class RequestSender:
                 return
         elif isinstance(message, Leading):
             self._in_the_way.pop(index, None)
-            self.leading, self.is_other_release = message, message.release != RELEASE
+            self.leading = message
+            self.is_other_release = message.release != RELEASE
             self.leadership.leads(index, now_s)
         elif isinstance(message, HeldUp):
             self._in_the_way[index] = message.method
@@ -774,7 +779,8 @@ class ClientSession:
 
     def opened(self, session_id: int) -> None:
         """Record the number of the session, which the log has opened."""
-        self.id, self.opening = session_id, None
+        self.id = session_id
+        self.opening = None
 
     def is_opening(self, ending: Ending) -> bool:
         """Return whether this is the reply to ``open``."""

@@ -75,7 +75,8 @@ class _WatchByCalls(Watch[K, V]):
         If the block raises ResultTooLarge, the error is suppressed and later commands ask for fewer changes, unless
         this command asked for only one.
         """
-        began_s, wait_s = time.monotonic(), seconds_of(self._timeout_s)
+        began_s = time.monotonic()
+        wait_s = seconds_of(self._timeout_s)
         per_s = self._count / max(began_s - self._received_s, 1e-6)
         limit = min(max(_FEWEST, int(per_s)), self._most)
         client, make = self._watched.concoord_caller()
@@ -100,7 +101,8 @@ class _WatchByCalls(Watch[K, V]):
         if not changes:
             raise CallTimeout(f"{self._watched!r} has not changed for {self._timeout_s} s. The watch is still usable.")
         self._received += changes
-        self._count, self._received_s = len(changes), time.monotonic()
+        self._count = len(changes)
+        self._received_s = time.monotonic()
 
     def _take(self) -> Change[K, V]:
         self.version = self._received[0].version

@@ -103,7 +103,8 @@ class EnsembleConnection:
         #: Returns whether this process is still the Ray worker that has made this connection.
         self._is_connected = connection_check()
         if (relay := find_relay()) is not None:
-            self.relay, self._is_connected = relay, lambda: relay.is_connected
+            self.relay = relay
+            self._is_connected = lambda: relay.is_connected
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = bool(inherited_node_id)
         name_callers()
@@ -113,7 +114,8 @@ class EnsembleConnection:
         description = f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}"
         description += cluster_label(plan) if plan.config.archive else ""
         node_id = inherited_node_id or _node_id()
-        self.node_id, self._known = node_id, known
+        self.node_id = node_id
+        self._known = known
         self.client = Client(
             boot,
             discovery,
@@ -154,7 +156,8 @@ class EnsembleConnection:
     def adopt(self, ensemble: str | None) -> None:
         """Serve the handles of another ensemble from now on, if that is of this lineage."""
         if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
-            stopped, self.stopped_here = self.stopped_here, ""
+            stopped = self.stopped_here
+            self.stopped_here = ""
             self.client.tracker.succeed(stopped)
             self.relatives |= {ensemble}
 
@@ -181,7 +184,8 @@ class EnsembleConnection:
         Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
         refs, but a gateway with a connected client stays.
         """
-        client, gateway = self.client, self.client.tracker.gateway
+        client = self.client
+        gateway = self.client.tracker.gateway
         began_s = ask_at_s = time.monotonic()
         sleeper = calls.Sleeper()
         while (member := gateway.member) is None and not (client.is_on_loop or client.is_closed):
@@ -236,7 +240,9 @@ class _OwnDiscovery(RayDiscovery):
     @override
     async def registries(self) -> dict[int, tuple[Address, int]]:
         if self._known:
-            known, self._known, self._run_id = self._known, {}, self._plan.run_id
+            known = self._known
+            self._known = {}
+            self._run_id = self._plan.run_id
             return known
         return await super().registries() if ray_worker_id() == self._worker_id else {}
 
@@ -360,7 +366,8 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
         if plan is None:
             record = gcs.find_record(name)
             if record.run is not None and not record.is_ending:
-                plan, directory = record.run.plan, record.run.directory
+                plan = record.run.plan
+                directory = record.run.directory
         if plan is None:
             return None
         if known is not None and is_usable and plan.shares_clients(known.plan):

@@ -171,7 +171,9 @@ def _by_driver(
 
 def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
     """Return a ref of the gateway."""
-    client, relay, gateway = connection.client, connection.relay, connection.gateway()
+    client = connection.client
+    relay = connection.relay
+    gateway = connection.gateway()
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
     deliver = partial(_deliver, connection, gateway, call, finished)
     has_receipts = client.tracker.gateway.has_receipts
@@ -203,8 +205,10 @@ def _deliver(
 
     Its argument says whether the ref hides the result from its readers (``_is_unseen``).
     """
-    client, tracker = connection.client, connection.client.tracker
-    own_refs, relay = connection.own_refs, connection.relay
+    client = connection.client
+    tracker = connection.client.tracker
+    own_refs = connection.own_refs
+    relay = connection.relay
     key = ref.task_id().hex()
 
     def post() -> None:

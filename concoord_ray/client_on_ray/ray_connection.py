@@ -46,7 +46,8 @@ def connect(address: str) -> None:
 @contextlib.contextmanager
 def _muted_stderr() -> Iterator[None]:
     """Discard everything that this process writes to stderr within the block, including the output of C++ code."""
-    kept, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    kept = os.dup(2)
+    nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 2)
     try:
         yield

@@ -156,8 +156,10 @@ class CountedReference:
             client.finalizers.discard(self._finalizer)
             self._finalizer = None
         else:
-            self._keeping_job, self._is_permanent = job, not job
-        self._sent_token, self._received_token = token, None
+            self._keeping_job = job
+            self._is_permanent = not job
+        self._sent_token = token
+        self._received_token = None
 
 
 def token_for(handles: list[Any]) -> Any:

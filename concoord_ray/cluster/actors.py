@@ -97,7 +97,8 @@ def alive_nodes() -> dict[str, Any]:
 
 def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     """Return the live nodes by id. ``failed`` names the nodes on which members have lately failed to work."""
-    nodes, draining = alive_nodes(), draining_nodes() | gcs.drained_nodes()
+    nodes = alive_nodes()
+    draining = draining_nodes() | gcs.drained_nodes()
     head_id = _head_of(nodes)
     mode = head_id and gcs.find_monitor_mode(head_id)
     has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
@@ -274,9 +275,11 @@ class RayDiscovery(Discovery):
         run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
         if run is None:
             return {}
-        before, self._plan = self._plan, run.plan
+        before = self._plan
+        self._plan = run.plan
         owner = None if self._is_member or run.ownership is None else run.ownership.remote_owner
-        last, self._run_id = self._run_id, (owner or run.plan).run_id
+        last = self._run_id
+        self._run_id = (owner or run.plan).run_id
         if last not in (None, self._run_id) or before.run_id != run.plan.run_id:
             raise MembersChanged(run.plan.boot(*self._place))
         if owner is not None:
@@ -430,7 +433,8 @@ class RoleActor:
         EventRecorder(Plan.of(decoded)).start()
         self._has_started = asyncio.Event()
         self._fault = ""
-        self._boot, self._process = decoded, process
+        self._boot = decoded
+        self._process = process
         self._reporting = asyncio.get_running_loop().create_task(report_starvation(decoded, process.node_id))
         if revive is not None:
             self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
@@ -753,7 +757,8 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
     Safe to interrupt and to repeat. The actors to stop are looked up before the layout is compared with the record. So
     a slow process never stops an actor that a later layout has started.
     """
-    groups, prefix = _groups_of(plan, layout), f"{plan.group_name}:members:"
+    groups = _groups_of(plan, layout)
+    prefix = f"{plan.group_name}:members:"
     running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
     in_use = {name for name in names_in_use() if name.startswith(prefix)}
     stale = existing(in_use - {group.name for group in groups.values()})
@@ -809,10 +814,12 @@ def save_storage(plan: Plan) -> None:
         (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
         for (role, _), actor in find_members(plan, members).items()
     }
-    slot, answering = 0, []
+    slot = 0
+    answering = []
     for ref in wait(list(asked), _STOP_SERVING_TIMEOUT_S):
         with contextlib.suppress(ray.exceptions.RayError):  # It has died.
-            answer, (role, actor) = ray.get(ref), asked[ref]
+            answer = ray.get(ref)
+            (role, actor) = asked[ref]
             slot = max(slot, answer) if role is Role.REPLICA else slot
             answering.append(actor)
     if len(wait([actor.save.remote(slot) for actor in answering], _SAVE_TIMEOUT_S)) < len(answering):

@@ -28,7 +28,8 @@ class DirectoryWatch(MessageHandler):
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
-        listed, members = self.messenger.listed, layout.members(self.plan.config)
+        listed = self.messenger.listed
+        members = layout.members(self.plan.config)
         return {
             (each.member.role, each.member.index): each
             for each in listed.members

@@ -151,7 +151,8 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
 
 def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
     """Yield the ``runtime_env``s to try for the members. Each takes more from the calling job than the previous one."""
-    own, job = plan.config.runtime_env, _job_environment()
+    own = plan.config.runtime_env
+    job = _job_environment()
     yield own
     modules = own.get("py_modules", [])
     package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}

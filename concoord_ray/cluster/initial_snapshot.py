@@ -134,7 +134,8 @@ def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress
 
     Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
     """
-    actor, total = actors.find_actor(plan.actor_name(Role.REPLICA, index)), len(saved.values)
+    actor = actors.find_actor(plan.actor_name(Role.REPLICA, index))
+    total = len(saved.values)
     text = f"Replica {index} of {plan.name!r} has not replayed the {total} slots of the saved log"
     if actor is None:
         raise ConfigurationError(f"{text}: it is gone. Try again.")

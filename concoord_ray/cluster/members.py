@@ -67,7 +67,8 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
 
     A member gets a new node if it has no live node, or if it waits for resources on one of the ``full`` nodes.
     """
-    old, nodes = gcs.find_layout(plan), actors.find_nodes(full)
+    old = gcs.find_layout(plan)
+    nodes = actors.find_nodes(full)
     waiting = {index for index in actors.unplaced(plan, old) if old.nodes[index] in full} if full else set()
     lost = {index for index, node in old.nodes.items() if node not in nodes}
     gcs.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
@@ -141,7 +142,8 @@ def _build(
         claim(None, ())
     environment.learn_about_autoscaler(plan, until_s)
     reports = _first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
-    size, members = gcs.find_layout(plan).size, actors.members_of(plan)
+    size = gcs.find_layout(plan).size
+    members = actors.members_of(plan)
     state = None if saved is None else restored(plan, saved, until_s, progress)
     view = gcs.find_view(plan)
     first_slot = 0 if state is None else state.next_slot
@@ -234,8 +236,10 @@ def sweep(name: str) -> None:
     either again. Actors and placement groups are listed before the records are read. So anything listed that does not
     belong to these two belongs to an ended run.
     """
-    found, groups = actors.all_names(name), actors.group_names(name)
-    beside, current = gcs.find_beside(name), gcs.find_plan(name)
+    found = actors.all_names(name)
+    groups = actors.group_names(name)
+    beside = gcs.find_beside(name)
+    current = gcs.find_plan(name)
     kept = [] if current is None else [current]
     if beside is not None and current is not None and beside.plan.shares_clients(current):
         kept.append(beside.plan)
@@ -287,7 +291,8 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
     full: set[str] = set()
     patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
     while True:
-        layout, is_new = start_members(plan, full, until_s), gcs.find_view(plan) is None
+        layout = start_members(plan, full, until_s)
+        is_new = gcs.find_view(plan) is None
         members = [member for member in layout.members(plan.config) if is_new or layout.nodes[member[1]]]
         reports, faults = actors.describe(plan, members)
         missing = [key for key in members if key not in reports]

@@ -144,11 +144,13 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
 
     The member cannot say that in its report, because a starved member does not answer in time.
     """
-    before, recorded = CpuWaits.measure(), None
+    before = CpuWaits.measure()
+    recorded = None
     while True:
         await asyncio.sleep(_STARVATION_PERIOD_S)
         waits = CpuWaits.measure()
-        is_starved, before = waits.is_starved_since(before), waits
+        is_starved = waits.is_starved_since(before)
+        before = waits
         if is_starved is recorded:  # The first result is always recorded: an earlier process may have left its own.
             continue
         starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None

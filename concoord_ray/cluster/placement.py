@@ -248,7 +248,8 @@ class Observed:
 
     def must_leave(self, index: int) -> bool:
         """Return whether the members with this index must move off their live node, such as a drained node."""
-        node, head = self.node_of(index), sole_node(self.nodes, self.config)
+        node = self.node_of(index)
+        head = sole_node(self.nodes, self.config)
         if node is None or node == head:
             return False
         return not node.fits(self.config) or (head is not None and not head.is_draining)
@@ -435,8 +436,11 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
     A resize starts the new members, then puts the new size into the log, and stops the surplus members once the view
     has that size.
     """
-    layout, config, view = seen.layout, seen.config, seen.view
-    request, wanted = layout.request or PendingResize(), layout.wanted
+    layout = seen.layout
+    config = seen.config
+    view = seen.view
+    request = layout.request or PendingResize()
+    wanted = layout.wanted
     both = Size(*map(max, layout.size, wanted or layout.size, (request.acceptors or 1, request.replicas or 1)))
     if both != layout.size:
         grown = placed(layout.sized(both, config), seen.nodes, config, request.node)
@@ -475,7 +479,9 @@ def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
 
     Among equally good moves, prefer a move that leaves the leader where it is.
     """
-    nodes, config, moves = seen.nodes, seen.config, []
+    nodes = seen.nodes
+    config = seen.config
+    moves = []
     now = planned_tolerance(layout, nodes, config)
     for index in layout.newest:
         if layout.nodes[index] not in nodes:
@@ -497,7 +503,8 @@ def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
 
 def warnings_of(seen: Observed) -> Iterator[str]:
     """Yield each reason why an ensemble is not at full strength, or not as well spread as the cluster allows."""
-    layout, without_node = seen.layout, stranded(seen)
+    layout = seen.layout
+    without_node = stranded(seen)
     if layout.is_resizing:
         yield "a resize is in progress."
     for index in layout.newest:
@@ -517,7 +524,8 @@ def warnings_of(seen: Observed) -> Iterator[str]:
     best = layout
     while move := _best_move(seen, best):
         best = best.at({move[0]: move[1].id})
-    now, possible = max(0, seen.tolerance().nodes), planned_tolerance(best, seen.nodes, seen.config).nodes
+    now = max(0, seen.tolerance().nodes)
+    possible = planned_tolerance(best, seen.nodes, seen.config).nodes
     if now < possible:
         yield f"it tolerates {now} node failures, and this cluster would allow {possible}."
     elif best != layout:

@@ -117,7 +117,8 @@ class Reconciler:
 
     def run(self) -> None:
         """Reconcile until this actor is killed."""
-        told, has_looked = "", False
+        told = ""
+        has_looked = False
         while True:
             try:
                 if not has_looked:  # This may be a new head node.
@@ -160,13 +161,15 @@ class Reconciler:
     def _realize(self, layout: Layout) -> list[tuple[Role, int]] | None:
         started = actors.realize(self._plan, layout, create_reconciler)
         if started is not None:
-            self._realized, self._realized_at_s = layout, time.monotonic()
+            self._realized = layout
+            self._realized_at_s = time.monotonic()
         return started
 
     def _observe_if_well(self, layout: Layout) -> Observed | None:
         """Return what the directory shows, if that is a leader, all members in time, and no step to take."""
         self._watch = self._watch or DirectoryWatch(self._plan)
-        reports, now_s = self._watch.reports(layout), time.monotonic()
+        reports = self._watch.reports(layout)
+        now_s = time.monotonic()
         if len(reports) < len(layout.members(self._plan.config)) or now_s < self._busy_until_s:
             return None
         seen = Observed(self._plan.config, layout, actors.find_nodes(self._failures.avoided(now_s)), reports)
@@ -223,7 +226,8 @@ class Reconciler:
 
     def _request_nodes(self, seen: Observed) -> None:
         """Ask the autoscaler for nodes for the members that have nowhere to go, by a pending placement group."""
-        count, name = len(placement.stranded(seen)), f"{self._plan.group_name}:request"
+        count = len(placement.stranded(seen))
+        name = f"{self._plan.group_name}:request"
         if count != self._requested:
             for group in actors.existing([name]):
                 ray.util.remove_placement_group(group)

@@ -161,7 +161,8 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
 
     After a resize, both the original size and the new size are accepted.
     """
-    name, differences = run.plan.name, []
+    name = run.plan.name
+    differences = []
     size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
     for setting, value in given.items():
         first = getattr(run.plan.config, setting)

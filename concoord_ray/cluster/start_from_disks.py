@@ -178,7 +178,8 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
         is_waiting = bool(found.in_use) and time.monotonic() < patient_until_s
         if run is not None and not lack and not is_waiting:
             if found != seen or checked.silent:
-                seen, checked = found, _ask_nodes(storage, name, _READING_PATIENCE_S, data_name=data_name)
+                seen = found
+                checked = _ask_nodes(storage, name, _READING_PATIENCE_S, data_name=data_name)
             found = checked
             run, lack = judge(storage, name, found.finds)
         for fault in sorted({*found.faults.values()} - told):
@@ -317,7 +318,8 @@ def put_together(known: Collection[View], finds: Finds, present: Mapping[int, st
     ]
     for _, index, node in sorted(elsewhere, reverse=True):
         if lack and not _lack(views, by_node, {**nodes, index: node}):
-            nodes[index], lack = node, ""
+            nodes[index] = node
+            lack = ""
     acceptors = {index for data in by_node.values() for index in data.acceptors}
     acceptors.update(member.index for view in _needed(views, by_node, nodes) or views[-1:] for member in view.acceptors)
     replicas = {*views[-1].replicas, *(index for data in by_node.values() for index in data.replicas)}
@@ -372,7 +374,8 @@ def _best_node(index: int, newest: View, by_node: Mapping[str, NodeData], presen
     worth = {}
     for node, data in by_node.items():
         if index in data.acceptors or index in data.replicas:
-            votes, slot = data.acceptors.get(index), data.replicas.get(index, NO_SNAPSHOT)
+            votes = data.acceptors.get(index)
+            slot = data.replicas.get(index, NO_SNAPSHOT)
             if votes is None or (epoch := _epoch_of(index, votes, newest)) < 0:
                 worth[node] = (-1, 0, slot)
             else:
@@ -410,7 +413,8 @@ def _lack(views: Sequence[View], by_node: Mapping[str, NodeData], nodes: Mapping
 
 
 def _lack_of(view: View, by_node: Mapping[str, NodeData], nodes: Mapping[int, str], from_slot: int) -> str:
-    truncated, missing = {}, []
+    truncated = {}
+    missing = []
     for member in view.acceptors:
         votes = by_node[nodes[member.index]].acceptors.get(member.index) if member.index in nodes else None
         if votes is None or votes.incarnation != member.incarnation:
@@ -474,7 +478,8 @@ def _with_running_members(
     dropped_below = max([0, *(r.dropped_below for r in reports), *(v.dropped_below for v in _all_votes(idle.values()))])
     slots = {index: dropped_below for report in reports if report.view is not None for index in report.view.replicas}
     for report in reports:
-        member, view = report.member, report.view
+        member = report.member
+        view = report.view
         if member.role is Role.REPLICA:
             slots[member.index] = max(report.applied_slot, report.durable_slot)
         elif member.role is Role.ACCEPTOR and (node := present.get(member.index)):
@@ -589,7 +594,8 @@ def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
 
     Tasks read them, because Ray may not have been able to restart the members while the disk was full.
     """
-    alive, boot = alive_nodes(), plan.boot(Role.REPLICA, 0)
+    alive = alive_nodes()
+    boot = plan.boot(Role.REPLICA, 0)
     nodes = alive.keys() & gcs.find_layout(plan).nodes.values()
     asked = {_on(n, _in_temp_dirs).remote(boot, session_directory(alive[n]), n, known.next_slot): n for n in nodes}
     answers, silent = _answers(asked)
@@ -666,7 +672,8 @@ def _answers(asked: Mapping[Any, str], timeout_s: float | None = None) -> tuple[
     if not asked:
         return [], {}
     ready, late = ray.wait(list(asked), num_returns=len(asked), timeout=timeout_s or _SCAN_TIMEOUT_S)
-    answers, silent = [], {asked[ref]: "does not answer" for ref in late}
+    answers = []
+    silent = {asked[ref]: "does not answer" for ref in late}
     for ref in ready:
         try:
             answers.append((ref, ray.get(ref)))

@@ -429,7 +429,8 @@ def read_watermark(directory: Path) -> WatermarkRecord | None:
         data = path.read_bytes()
     except FileNotFoundError:
         return None
-    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    content = data[:-_CHECKSUM_BYTES]
+    checksum = data[-_CHECKSUM_BYTES:]
     if len(content) <= _MARK.size or _hash(content) != checksum:
         raise StorageCorrupt(f"{path}: its {len(data)} bytes are not a valid watermark (position, member, checksum).")
     magic, version, position = _MARK.unpack_from(content)

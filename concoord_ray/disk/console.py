@@ -103,7 +103,8 @@ class QueuedConsole:
                 self._queued_bytes -= _ITEM_BYTES + len(data)
                 self._dropped_bytes += lost_bytes
                 if self._dropped_bytes and not lost_bytes and not self._queue:
-                    dropped, self._dropped_bytes = self._dropped_bytes, 0
+                    dropped = self._dropped_bytes
+                    self._dropped_bytes = 0
                     self.write(2, b"\n%d bytes of output were dropped: the disk did not take them\n" % dropped)
                 self._changed.notify_all()
 

@@ -430,7 +430,8 @@ def _read_header(path: Path | str, file: BinaryIO) -> FileHeader:
     if len(preamble) < _PREAMBLE.size or not preamble.upper().startswith(MAGIC):
         raise _corrupt(path, "it does not start with a snapshot header")
     magic, version, header_bytes = _PREAMBLE.unpack(preamble)
-    checksum, encoded = file.read(_CHECKSUM_BYTES), file.read(header_bytes)
+    checksum = file.read(_CHECKSUM_BYTES)
+    encoded = file.read(header_bytes)
     if _digest((preamble, encoded), _CHECKSUM_BYTES) != checksum:
         raise _corrupt(path, "its header does not match the header's checksum")
     check_format(path, magic, version)
@@ -504,7 +505,8 @@ class SnapshotFiles:
         with machine_faults(self.directory):
             if not self._lock.is_in_place():
                 make_directory(self.directory)
-                lost, self._lock = self._lock, DirectoryLock(self.directory)
+                lost = self._lock
+                self._lock = DirectoryLock(self.directory)
                 lost.release()
             (self.directory / HAS_BEGUN).touch()
 

@@ -140,7 +140,8 @@ class Journal:
 
     def load(self) -> list[Record]:
         """Return the records that the journal had when it was opened, in the order of writing. Call this only once."""
-        found, self._found = self._found, []
+        found = self._found
+        self._found = []
         return found
 
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
@@ -151,7 +152,8 @@ class Journal:
         if end > self._compact_at and any(type(record) is Truncated for record in records):
             self._wants_segment = True
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
-                self._backlog, self._needs_rewrite = [], True
+                self._backlog = []
+                self._needs_rewrite = True
         if 4 * (end - self._written) > self._tail.size_bytes:
             self._make_room(everything)
         self._tail.add(header, content, end)
@@ -236,7 +238,8 @@ class Journal:
 
     def _enlarge_ring(self) -> None:
         """Put off the gap that the newest frame would open. Without room in shared memory, it opens now."""
-        tail, usual_bytes = self._tail, self._limits.ring_bytes
+        tail = self._tail
+        usual_bytes = self._limits.ring_bytes
         if tail.size_bytes <= usual_bytes and tail.path.parent != self.directory:
             with contextlib.suppress(OSError):
                 size_bytes = min(self._limits.large_ring_bytes, shutil.disk_usage(tail.path.parent).free // 8)
@@ -248,7 +251,8 @@ class Journal:
         now_s = time.monotonic()
         if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
             return
-        pieces, self._backlog = self._backlog, []
+        pieces = self._backlog
+        self._backlog = []
         if self._needs_rewrite:
             future = self._thread.submit(self._file.replace, self._tail.incarnation, self._end, list(everything()))
         elif self._wants_segment:
@@ -385,7 +389,8 @@ class _Tail:
             os.close(descriptor)
 
     def _use(self, memory: memoryview, file: os.stat_result | None) -> None:
-        self._memory, self._file = memory, file
+        self._memory = memory
+        self._file = file
         self._ring = memory[_TAIL.size :]
         self._numbers = memory[: _TAIL.size].cast("Q")  # Each is stored by one instruction, which no kill can split.
         self.incarnation: int = self._numbers[0]
@@ -394,7 +399,8 @@ class _Tail:
 
     def add(self, header: bytes, content: bytes, end: int) -> None:
         """Append the frame that ends at ``end``. One that is larger than the ring only moves the end."""
-        length, start = end - self.end, self.end % self.size_bytes
+        length = end - self.end
+        start = self.end % self.size_bytes
         room = self.size_bytes - start
         if length <= room:
             self._ring[start : start + length] = header + content
@@ -422,7 +428,8 @@ class _Tail:
 
     def resize(self, size_bytes: int, position: int) -> None:
         """Move the frames from ``position`` on to a ring of another size. After an ``OSError`` the old ring goes on."""
-        other, position = _Tail(self.path, self.incarnation, size_bytes), min(position, self.end)
+        other = _Tail(self.path, self.incarnation, size_bytes)
+        position = min(position, self.end)
         other.move_to(position)
         other.add(b"", self.read_from(position)[: self.end - position], self.end)
         self._replace_by(other._memory)
@@ -430,7 +437,8 @@ class _Tail:
     def _replace_by(self, content: memoryview) -> None:
         with replacing(self.path) as descriptor:
             write_at(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
-            memory, file = memoryview(mmap.mmap(descriptor, 0)), os.fstat(descriptor)
+            memory = memoryview(mmap.mmap(descriptor, 0))
+            file = os.fstat(descriptor)
         self._numbers[0] = 0  # The old tail may only have been moved. No process must ever go on from it.
         self._use(memory, file)
 

@@ -70,7 +70,8 @@ class LogFiles:
         with machine_faults(self._path), open(self._path, "ab", opener=open_privately) as file:
             file.write(encode_segment(segment))
             is_full = file.tell() >= _FILE_BYTES
-        self._next_slot, self._is_synced = segment.next_slot, False
+        self._next_slot = segment.next_slot
+        self._is_synced = False
         if is_full:
             self.end_file()
 

@@ -226,7 +226,8 @@ class TempSnapshots:
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> bool:
         """Write the snapshot at ``slot``, and delete all others. Return whether that succeeded; if not, set a fault."""
-        path, temp_dir = snapshot_path(self.directory, slot), self.temp_dir
+        path = snapshot_path(self.directory, slot)
+        temp_dir = self.temp_dir
         self._last = path, len(data)
         blocks = blocks_of(file_pieces(data, ensemble=self._ensemble, slot=slot))
         try:

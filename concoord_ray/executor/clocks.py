@@ -108,7 +108,8 @@ class _Replaced:
     def __get__(self, instance: Any, cls: type) -> _LookedUp:
         target = cls if type(self._real) is ClassMethodDescriptorType else instance
         method = _LookedUp(self._choose, self._real) if target is None else _LookedUp(self._choose, self._real, target)
-        method.__self__, method.__name__ = cls if target is None else target, self._real.__name__
+        method.__self__ = cls if target is None else target
+        method.__name__ = self._real.__name__
         return method
 
 

@@ -47,7 +47,8 @@ class RequestHandler:
     def __init__(self, ensemble: str, config: Config) -> None:
         self.machine = StateMachine(ensemble, config, on_user_code=SANDBOX.seed_generators)
         self._pieces: list[bytes] = []
-        self._trimmer, self._has_kept_garbage = Trimmer(), False
+        self._trimmer = Trimmer()
+        self._has_kept_garbage = False
 
     def handle(self, request: ExecutorRequest, respond: Callable[[ExecutorResponse], None]) -> None:
         """Handle a request, and pass its responses to ``respond``."""
@@ -71,7 +72,8 @@ class RequestHandler:
         return is_trimmed
 
     def _execute(self, job: Execute) -> Executed:
-        machine, applied = self.machine, None
+        machine = self.machine
+        applied = None
         state = machine.calls.state
         replies: list[Reply | None] = []
         end = state.next_slot + len(job.values)
@@ -110,7 +112,8 @@ class RequestHandler:
         return objects, {each: calls.describe(each) for _, each in sampled if each in calls.state.sessions}
 
     def _restore(self, request: Restore) -> Executed:
-        data, self._pieces = ChunkedBytes(self._pieces), []
+        data = ChunkedBytes(self._pieces)
+        self._pieces = []
         self.machine.restore(data, request.skip)
         # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
         # cycle among these objects is collected only after a deletion (``trim``).
@@ -132,7 +135,8 @@ class RequestHandler:
             for about_code in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
                 warnings.simplefilter("ignore", about_code)
             warnings.showwarning = note  # type: ignore[assignment]
-            state, own = machine.state, machine.state.last_copy
+            state = machine.state
+            own = machine.state.last_copy
             state.last_copy = own if request.last_copy is None else request.last_copy
             data, faults = machine.save(state.stop_sign, omitted)
             state.last_copy = own

@@ -45,7 +45,8 @@ class Draws:
     def derive(self, label: str, size: int = _SEED_BYTES) -> bytes:
         """Return ``size`` bytes that depend only on the seed and on ``label``."""
         if not self._seed:
-            thread, Inside.thread = Inside.thread, 0
+            thread = Inside.thread
+            Inside.thread = 0
             try:
                 self._seed = os.urandom(_SEED_BYTES)
             finally:

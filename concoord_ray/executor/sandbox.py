@@ -89,7 +89,8 @@ class Sandbox:
                 Inside.thread = self._thread = 0
                 for patch in self._patches:
                     patch.undo()
-                states, self._states_outside = self._states_outside, {}
+                states = self._states_outside
+                self._states_outside = {}
                 self._set_states(states)
         finally:
             self._lock.release()
@@ -180,7 +181,8 @@ class Sandbox:
     def _end_import(self, states: dict[str, Any]) -> None:
         """Undo what the import has drawn, and seed its generators as if they had been there when the call began."""
         Inside.thread = self._thread
-        imported, self._imported = self._imported, []
+        imported = self._imported
+        self._imported = []
         self._set_states(states)
         for patch in self._patches_of_new_libraries():
             self._patches.append(patch)

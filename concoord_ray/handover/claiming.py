@@ -28,7 +28,8 @@ logger = logging.getLogger(__name__)
 #: The name of the file with an earlier release's last snapshot.
 WAY_BACK = f"before-{RELEASE}.backup"
 _PROGRESS_INTERVAL_S = 0.5
-_PROBE_TIMEOUT_S, _PROBES_AT_ONCE = 3.0, 32
+_PROBE_TIMEOUT_S = 3.0
+_PROBES_AT_ONCE = 32
 
 
 class ClaimLost(ConfigurationError):
@@ -95,7 +96,9 @@ def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports
 
     Raises ClaimLost if another run has written the manifest after ``previous``.
     """
-    chain, run = chain_of(plan), run_info(plan.boot(Role.REPLICA, 0))
-    seed, is_restart = b"" if state is None else state.seed, state is None and gcs.find_view(plan) is not None
+    chain = chain_of(plan)
+    run = run_info(plan.boot(Role.REPLICA, 0))
+    seed = b"" if state is None else state.seed
+    is_restart = state is None and gcs.find_view(plan) is not None
     if not chain.claim(run, previous, contacts(reports), seed, is_restart=is_restart):
         raise ClaimLost(f"Another cluster has written to {chain} while {plan.name!r} was starting here. Try again.")

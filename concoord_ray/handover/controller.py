@@ -101,7 +101,8 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
 
     Raises ConfigurationError if no run may begin by ``until_s``.
     """
-    record, observer = OwnershipRecord(gcs.new_run_id(), desired), Observer(name, config)
+    record = OwnershipRecord(gcs.new_run_id(), desired)
+    observer = Observer(name, config)
     while found := _await_begin(record, observer, until_s, lambda: gcs.find_plan(name) is None):
         step, seen = found
         if step.source is Source.DISKS:
@@ -131,7 +132,8 @@ def _has_other_url(manifest: Manifest, url: str) -> bool:
 
 def _unanswered(observer: Observer, last: Manifest) -> ConfigurationError:
     """Return the error for an owner that runs, and has not answered a request to join."""
-    name, url = observer.name, observer.config.archive
+    name = observer.name
+    url = observer.config.archive
     finding = f"is a copy of {last.owner.url}/{name}" if _has_other_url(last, url) else "may be a copy of an archive"
     return ConfigurationError(
         f"{observer.chain} {finding}: its ensemble still runs on {_hosts(last)}, and does not answer here. To start "
@@ -159,7 +161,8 @@ def _await_begin(
     told = None
     while is_wanted():
         seen = Observation(observer, None, until_s)
-        step, is_late = next_step(record, seen), time.monotonic() > until_s
+        step = next_step(record, seen)
+        is_late = time.monotonic() > until_s
         if isinstance(step, Begin):
             return step, seen
         if step == End(EndReason.DRAINED) or (isinstance(step, Wait) and is_late):
@@ -223,7 +226,8 @@ def _plan_of(
     ``secret`` is that of the run that is replaced. Raises ConfigurationError if there are no nodes for the members, or
     if the nodes' disks have an ensemble that is later than the archive's.
     """
-    has_members, chain = step.has_members, Chain(config.archive, name)
+    has_members = step.has_members
+    chain = Chain(config.archive, name)
     if has_members:
         members.await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
     on_disks, replaced = find_replaced(config.storage, name) if config.storage and has_members and last else (0, ())
@@ -255,8 +259,10 @@ def _join(chain: Chain, url: str, manifest: Manifest, step: Begin) -> bytes:
     from concoord_ray.archive.join_requests import JoinRequest  # noqa: PLC0415  # Its ciphers would slow every start.
 
     timeout_s = _COPY_TIMEOUT_S if _has_other_url(manifest, url) else _ANSWER_TIMEOUT_S
-    join_request, until_s = JoinRequest(chain.bucket, manifest.owner.run_id), time.monotonic() + timeout_s
-    owner, ask_at_s = manifest.owner, 0.0
+    join_request = JoinRequest(chain.bucket, manifest.owner.run_id)
+    until_s = time.monotonic() + timeout_s
+    owner = manifest.owner
+    ask_at_s = 0.0
     while (secret := join_request.secret()) is None:
         if time.monotonic() >= ask_at_s:
             is_late = time.monotonic() > until_s
@@ -318,9 +324,12 @@ class Controller:
 
     def run(self) -> None:
         """Take steps until the cluster has no run any more."""
-        told, has_swept, self._start_timeout_s = "", False, _START_TIMEOUT_S
+        told = ""
+        has_swept = False
+        self._start_timeout_s = _START_TIMEOUT_S
         while True:
-            run, pause_s = None, _RESTING_S
+            run = None
+            pause_s = _RESTING_S
             try:
                 if (run := gcs.find_current(self._plan)) is None:
                     return
@@ -328,7 +337,8 @@ class Controller:
                     members.sweep(run.plan.name)
                     has_swept = True
                 self._watch(run)
-                pause_s, told = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S), ""
+                pause_s = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S)
+                told = ""
             except Exception as error:  # The store, Ray's GCS and the members may all be away for a while.
                 level = logging.INFO if str(error) == told else logging.WARNING
                 logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
@@ -377,7 +387,8 @@ class Controller:
 
     def _perform(self, run: Run, step: Follow | ClaimAfter | Release, seen: Observation, until_s: float) -> float:
         if isinstance(step, ClaimAfter):
-            self._attempts, self._observer.ask_at_s = self._attempts + 1, 0.0
+            self._attempts = self._attempts + 1
+            self._observer.ask_at_s = 0.0
             is_awaited = self._attempts <= _AWAITED_CLAIMS
             with claiming.callers_waiting(run.plan, step.after_manifest) if is_awaited else contextlib.nullcontext():
                 self._claim(run, step, seen.last, until_s)
@@ -391,7 +402,8 @@ class Controller:
 
     def _wait(self, run: Run, step: Wait, seen: Observation) -> float:
         assert run.ownership is not None
-        reason, obstacle = step.reason, seen.explain(step.reason, run.ownership.desired)
+        reason = step.reason
+        obstacle = seen.explain(step.reason, run.ownership.desired)
         if step.offers:
             try:
                 self._offer(run, seen)
@@ -407,7 +419,8 @@ class Controller:
         """Stay connected to the directory of the run that owns the archive, and to no other."""
         from concoord_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415  # It would slow every start.
 
-        observer, is_owner = self._observer, run.is_owner
+        observer = self._observer
+        is_owner = run.is_owner
         if observer.watch is not None and not (is_owner and observer.watch.plan.run_id == run.plan.run_id):
             observer.watch.close()
             observer.watch = None
@@ -418,7 +431,8 @@ class Controller:
         """As the owner, answer requests for the secret, and find those for a hand-over."""
         from concoord_ray.archive.join_requests import JoinHandler  # noqa: PLC0415
 
-        plan, observer = run.plan, self._observer
+        plan = run.plan
+        observer = self._observer
         if not run.is_owner or time.monotonic() < self._serve_at_s:
             return
         if observer.join_handler is None or self._served != plan.run_id:
@@ -440,7 +454,9 @@ class Controller:
         from concoord_ray.archive.join_requests import offer  # noqa: PLC0415
 
         assert seen.last is not None
-        plan, owner, known = run.plan, seen.last.owner.run_id, self._offered
+        plan = run.plan
+        owner = seen.last.owner.run_id
+        known = self._offered
         if known and (known[0], known[1].run_id) == (owner, plan.run_id) and time.monotonic() < self._offer_at_s:
             return known[1]
         has_offered = known is not None and known[1].run_id == plan.run_id
@@ -450,12 +466,14 @@ class Controller:
         guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
         unloaded(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
         offer(self._observer.chain.bucket, owner, guest)
-        self._offered, self._offer_at_s = (owner, guest), time.monotonic() + _OFFER_INTERVAL_S
+        self._offered = (owner, guest)
+        self._offer_at_s = time.monotonic() + _OFFER_INTERVAL_S
         return guest
 
     def _begin(self, run: Run, step: Begin, seen: Observation) -> None:
         assert run.ownership is not None
-        old, until_s = run.plan, time.monotonic() + _START_TIMEOUT_S
+        old = run.plan
+        until_s = time.monotonic() + _START_TIMEOUT_S
         last = seen.last if step.needs_manifest else None
         plan = _plan_of(step, old.name, old.config, old.first_run_id, old.secret, last, until_s)
         if plan is not None and gcs.succeed(run, _with_record(Run(plan), run.ownership, step, last)):
@@ -478,7 +496,9 @@ class Controller:
 
     def _claim(self, run: Run, step: ClaimAfter, last: Manifest | None, until_s: float) -> None:
         assert run.ownership is not None
-        plan, chain, saved = run.plan, self._observer.chain, self._saved
+        plan = run.plan
+        chain = self._observer.chain
+        saved = self._saved
         previous = chain.read(step.after_manifest) if step.is_written and step.after_manifest else last
         is_restored = previous is not None and run.ownership.source is Source.ARCHIVE and run.view is None
         if previous is not None and is_restored:

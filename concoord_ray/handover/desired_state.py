@@ -21,7 +21,8 @@ from concoord_ray.handover.observer import Observation, Observer, find_ready_gue
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S, _LIST_AGAIN_S = 0.05, 0.5
+_LOOK_AGAIN_S = 0.05
+_LIST_AGAIN_S = 0.5
 _NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
 
 
@@ -158,7 +159,9 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
 
 def _await_guest(run: Run, timeout_s: float) -> bool:
     """Return whether a guest is ready to take over. Wait for one that is starting, if this cluster holds anything."""
-    plan, until_s, is_told = run.plan, time.monotonic() + timeout_s, False
+    plan = run.plan
+    until_s = time.monotonic() + timeout_s
+    is_told = False
     seen = Observation(Observer(plan.name, plan.config), run, until_s)
     while True:
         is_coming = time.monotonic() < until_s and is_guest_starting(plan)  # First, since it may get ready meanwhile.
@@ -169,7 +172,8 @@ def _await_guest(run: Run, timeout_s: float) -> bool:
                 logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
             return False
         if not is_told:
-            held, is_told = seen.explain(Reason.HOLDERS, DesiredState.LEAVE), True
+            held = seen.explain(Reason.HOLDERS, DesiredState.LEAVE)
+            is_told = True
             logger.warning("%r waits up to %.0f s for a guest that is starting. %s", plan.name, timeout_s, held)
         time.sleep(_LIST_AGAIN_S)
 

@@ -22,10 +22,12 @@ def await_archive(client: Client, timeout_s: float) -> None:
 
     It needs no Ray, because the leader's reports on the archive reach the client in the directory.
     """
-    until_s, name = time.monotonic() + timeout_s, client.boot.name
+    until_s = time.monotonic() + timeout_s
+    name = client.boot.name
     if not client.boot.config.archive:
         raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
-    slot, sleeper = client.call(Flush(), timeout_s=timeout_s), Sleeper()
+    slot = client.call(Flush(), timeout_s=timeout_s)
+    sleeper = Sleeper()
     while (report := archive_requests.best_report(client.directory.members)) is None or report.checked_slot < slot:
         if report is not None and report.is_released:
             return

@@ -104,7 +104,9 @@ class Observer:
         A failure starts the watch for silence again, because the owner may not have reached the bucket either. A silent
         chain is listed, since it may have been deleted and begun anew.
         """
-        known, is_silent, self._last = self._last, self.is_silent, None
+        known = self._last
+        is_silent = self.is_silent
+        self._last = None
         self._last = last = self.chain.last() if known is None or is_silent else self.chain.after(known)
         if known is None or last is None or (last.number, last.owner) != (known.number, known.owner):
             self._last_since_s = time.monotonic()
@@ -174,14 +176,16 @@ class Observation(Facts):
     @cached_property
     @override
     def is_drained(self) -> bool:
-        observer, is_drained = self._observer, is_cluster_ending(self._observer.config)
+        observer = self._observer
+        is_drained = is_cluster_ending(self._observer.config)
         observer.drained_since_s = (observer.drained_since_s or time.monotonic()) if is_drained else None
         return is_drained
 
     @cached_property
     def report(self) -> ArchiveReport | None:
         """The report of this cluster's leader on the archive."""
-        run, watch = self._run, self._observer.watch
+        run = self._run
+        watch = self._observer.watch
         if run and watch and run.layout and run.is_owner and watch.plan.run_id == run.plan.run_id:
             listed = archive_requests.best_report(watch.reports(run.layout).values())
             if listed is not None and listed.is_working and not listed.is_ending:

@@ -66,13 +66,15 @@ class WriteCoalescer:
     def flush(self) -> None:
         """Flush every waiting connection now."""
         if self.waiting:
-            waiting, self.waiting = self.waiting, []
+            waiting = self.waiting
+            self.waiting = []
             for connection in waiting:
                 connection.flush()
 
     def run(self, step: Callable[..., object], *arguments: Any) -> None:
         """Call ``step``, and write the frames that it has sent as soon as it returns."""
-        was_armed, self.armed = self.armed, True
+        was_armed = self.armed
+        self.armed = True
         try:
             step(*arguments)
         finally:
@@ -303,7 +305,8 @@ class Connection(asyncio.Protocol):
         if not payloads:
             return
         coalescer = self._coalescer
-        was_armed, coalescer.armed = coalescer.armed, True
+        was_armed = coalescer.armed
+        coalescer.armed = True
         try:
             self._handler.received(self, payloads)
         except Exception:
@@ -480,7 +483,8 @@ class HandshakeTransport(asyncio.Protocol):
             stop = HEADER_BYTES + length
             if len(data) < stop:
                 break
-            payload, data = data[HEADER_BYTES:stop], data[stop:]
+            payload = data[HEADER_BYTES:stop]
+            data = data[stop:]
             self._step(payload, data)
         self._buffer = data
 

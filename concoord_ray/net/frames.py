@@ -212,7 +212,8 @@ class FrameParser:
                 whole = b"".join(self._pieces)
                 payloads.append(Attached(self._attached_to, whole) if self._attached_to else whole)
                 self._pieces.clear()
-                self._size, self._attached_to = 0, b""
+                self._size = 0
+                self._attached_to = b""
         self._chunks.clear()
 
     def _keep(self, chunk: bytes | memoryview) -> None:
@@ -220,7 +221,8 @@ class FrameParser:
 
         A chunk is copied into a buffer if it is small, or is a view of less than a quarter of its underlying buffer.
         """
-        pieces, size = self._pieces, len(chunk)
+        pieces = self._pieces
+        size = len(chunk)
         if size >= _KEPT_BYTES and (isinstance(chunk, bytes) or 4 * size >= memoryview(chunk.obj).nbytes):
             pieces.append(chunk)
         elif pieces and isinstance(pieces[-1], bytearray):

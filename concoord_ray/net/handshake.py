@@ -121,7 +121,9 @@ _ADDRESS = (
     r"|(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w-]{1,63}(?:\.[\w-]{1,63})*\.?))(?::(?P<port>[0-9]{1,5}))?"
 )
 
-_CERT, _KEY, _CA = "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT"
+_CERT = "RAY_TLS_SERVER_CERT"
+_KEY = "RAY_TLS_SERVER_KEY"
+_CA = "RAY_TLS_CA_CERT"
 
 
 def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
@@ -156,8 +158,10 @@ def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tupl
     ``ssl`` shows only the certificate of a peer, so the two contexts shake hands in memory. The result is empty if they
     cannot: real connections then fail too, and say why.
     """
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = dialing.wrap_bio(back, there), listening.wrap_bio(there, back, server_side=True)
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
+    client = dialing.wrap_bio(back, there)
+    server = listening.wrap_bio(there, back, server_side=True)
     with contextlib.suppress(ssl.SSLError, ValueError):
         for end in (client, server) * 3:
             with contextlib.suppress(ssl.SSLWantReadError):
@@ -328,7 +332,8 @@ class ConnectorHandshake:
 
     def receive(self, payload: bytes) -> Step:
         """Handle a payload from the listener, which must send a ``Challenge``."""
-        message, self._awaits = _read(payload, self._awaits), None
+        message = _read(payload, self._awaits)
+        self._awaits = None
         if isinstance(message, Step):
             return message
         assert isinstance(message, Challenge)
@@ -365,7 +370,8 @@ class ListenerHandshake:
 
     def receive(self, payload: bytes) -> Step:
         """Handle a payload from the connector, which must send a ``Hello`` and then a ``Proof``."""
-        message, self._awaits = _read(payload, self._awaits), None
+        message = _read(payload, self._awaits)
+        self._awaits = None
         if isinstance(message, Step):
             return message
         if isinstance(message, Hello):
@@ -381,7 +387,8 @@ class ListenerHandshake:
         if mismatch is not None:
             return _refuse(mismatch, self._identity, connector.protocol, connector.python)
         self._transcript = _Transcript(connector, self._identity, hello.nonce, self._nonce, self._binding)
-        proof, self._awaits = _proof(self._secret, _LISTENER_LABEL, self._transcript), Proof
+        proof = _proof(self._secret, _LISTENER_LABEL, self._transcript)
+        self._awaits = Proof
         return Step(reply=_encode(Challenge(self._identity, self._nonce, proof)))
 
     def _admit(self, transcript: _Transcript, proof: Proof) -> Step:

@@ -154,7 +154,8 @@ class Dialer:
             error = (await self._attempt(address)).error
             self.refusal = error if isinstance(error, (Unauthorized, ConfigurationError)) else None
             if error is None:
-                opened_s, self._last_failure = loop.time(), ""
+                opened_s = loop.time()
+                self._last_failure = ""
                 await self._idle.wait()
                 # A connection that is lost soon counts as a failed attempt.
                 if loop.time() - opened_s >= _RECONNECT_MAX_S:
@@ -295,9 +296,11 @@ class Peers(Handler):
 
     def renew(self, secret: bytes, max_frame_bytes: int) -> None:
         """Use another secret and limit for the members that are dialed or accepted from now on."""
-        self._secret, self._max_frame_bytes = secret, max_frame_bytes
+        self._secret = secret
+        self._max_frame_bytes = max_frame_bytes
         if self._listener is not None:
-            self._listener.secret, self._listener.max_frame_bytes = secret, max_frame_bytes
+            self._listener.secret = secret
+            self._listener.max_frame_bytes = max_frame_bytes
 
     def aim(self, role: Role, targets: Iterable[Target]) -> None:
         """Stay connected to ``targets``, and stop dialing all other members of ``role``. No effect after ``close``.
@@ -306,7 +309,8 @@ class Peers(Handler):
         """
         if self._is_closing:
             return
-        addresses, tls = dict(targets), self._tls[1] if self._tls else None
+        addresses = dict(targets)
+        tls = self._tls[1] if self._tls else None
         for member, address in self.targets(role).items():
             if addresses.get(member) != address:
                 self._dialers.pop(member).close()

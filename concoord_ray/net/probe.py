@@ -59,7 +59,8 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
     Nothing is raised if the server does not answer. With ``is_name_checked``, the server's certificate must name the
     IPv4 address that is dialed, as Ray demands.
     """
-    contexts, first = from_environment(), _first_byte(address)
+    contexts = from_environment()
+    first = _first_byte(address)
     if not first:
         return
     if contexts is None:

@@ -41,7 +41,8 @@ class ServerThread:
     """Runs a server on a daemon thread, with an event loop of its own."""
 
     def __init__(self, name: str, serve: Serve, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        self._loop, self._is_closed = loop or new_event_loop(), asyncio.Event()
+        self._loop = loop or new_event_loop()
+        self._is_closed = asyncio.Event()
         self._thread = threading.Thread(target=self._run, args=(serve,), name=name, daemon=True)
         self._thread.start()
 

@@ -146,7 +146,8 @@ class Expiries(Primitive):
         grants = next((each for each in self._expired.values() if number in each), None)
         if grants is None:
             return 0
-        effects, grant = current().effects, grants[number]
+        effects = current().effects
+        grant = grants[number]
         effects.changing()
         if amount is not None and amount < grant.amount:
             grants[number] = grant._replace(amount=grant.amount - amount)
@@ -258,7 +259,8 @@ def extension(expiries: Expiries | None, grants: list[UnreleasedGrant], seconds:
 
     Raises GrantLost if the first grant has expired or there is none, and RuntimeError if none has a ``ttl``.
     """
-    seconds, numbers = extension_s(seconds), sorted(each.number for each in grants)
+    seconds = extension_s(seconds)
+    numbers = sorted(each.number for each in grants)
     if not grants or grants[0].why:
         raise too_late("extension", grants[0].why if grants else _NO_GRANT)
     if expiries is None or expiries.first_due(numbers) is None:

@@ -92,7 +92,8 @@ class _LockRequest(NamedTuple):
 
 _FORCED = "force_release() took the lock away"
 _RELEASED = "the lock was released, or its holder's session or Ray task ended"
-_REQUEST, _FENCED_REQUEST = _LockRequest(), _LockRequest(fenced=True)
+_REQUEST = _LockRequest()
+_FENCED_REQUEST = _LockRequest(fenced=True)
 
 
 def _with_options(request: _LockRequest, linger: float, ttl: float | None) -> _LockRequest:

@@ -468,11 +468,13 @@ class _Rank:
         self._object_id = object_id
 
     def __lt__(self, other: _Rank) -> Any:
-        ours, theirs = self._value, other._value
+        ours = self._value
+        theirs = other._value
         if not (isinstance(ours, tuple) and isinstance(theirs, tuple) and tuple in (type(ours), type(theirs))):
             return ours < theirs
         for pair in zip(ours, theirs, strict=False):
-            left, right = opened(pair[0], self._object_id), opened(pair[1], self._object_id)
+            left = opened(pair[0], self._object_id)
+            right = opened(pair[1], self._object_id)
             if not (left is right or left == right):
                 return left < right
         return len(ours) < len(theirs)

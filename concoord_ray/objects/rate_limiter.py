@@ -73,7 +73,8 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         Permits come back only by ``refund``, even those of a call that is cancelled after its grant. Raises ValueError
         if ``n`` is more than ``burst``.
         """
-        timeout_s, n = semaphore_timeout_s(blocking, timeout), at_least_one(n)
+        timeout_s = semaphore_timeout_s(blocking, timeout)
+        n = at_least_one(n)
         if n > self._burst:
             raise self._too_many(n)
         current().effects.changing()
@@ -136,9 +137,11 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         Of pauses that overlap, the one that ends last counts. Waiting calls keep their places. Saved permits are kept,
         and no more are saved meanwhile.
         """
-        pause_ns, effects = int(duration_s(seconds, "seconds") * 1e9), current().effects
+        pause_ns = int(duration_s(seconds, "seconds") * 1e9)
+        effects = current().effects
         effects.changing()
-        self._left, self._left_ns = self._permits(), max(self._left_ns, effects.time_ns + pause_ns)
+        self._left = self._permits()
+        self._left_ns = max(self._left_ns, effects.time_ns + pause_ns)
         self._serve()
 
     @method
@@ -151,11 +154,14 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         """
         if not 0 <= rate < math.inf:
             raise ValueError(f"rate={rate!r}: give a positive number of permits a second, or 0 to stop")
-        rate, burst = float(rate), self._burst if burst is None else _checked_burst(burst)
+        rate = float(rate)
+        burst = self._burst if burst is None else _checked_burst(burst)
         effects = current().effects
         effects.changing()
-        self._left, self._left_ns = min(self._permits(), float(burst)), max(self._left_ns, effects.time_ns)
-        self._rate, self._burst = rate, burst
+        self._left = min(self._permits(), float(burst))
+        self._left_ns = max(self._left_ns, effects.time_ns)
+        self._rate = rate
+        self._burst = burst
         effects.settings_changed(self.object_id)
         for waiter in self._queue.take_if(lambda each: each.note > burst):
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
@@ -182,7 +188,8 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     def _is_as_new(self, new: Any) -> bool:
         if self._queue or (self._rate, self._burst) != (new._rate, new._burst):
             return False
-        effects, full_in_s = current().effects, self._wait_s(self._burst)
+        effects = current().effects
+        full_in_s = self._wait_s(self._burst)
         if full_in_s > 0 and (self._alarm is None or self._alarm.deadline_ns is None):
             # An alarm costs a slot. At whole seconds, the alarms of all limiters share one.
             now_s = effects.time_ns / 1e9
@@ -202,7 +209,8 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     def _add(self, n: int) -> None:
         effects = current().effects
         effects.changing()
-        self._left, self._left_ns = min(self._permits() + n, self._burst), max(self._left_ns, effects.time_ns)
+        self._left = min(self._permits() + n, self._burst)
+        self._left_ns = max(self._left_ns, effects.time_ns)
         self._serve()
 
     def _take(self, n: int) -> bool:

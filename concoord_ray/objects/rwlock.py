@@ -143,7 +143,8 @@ class RWLock(ShippedPrimitive):
     @awaits_loss
     def lost(self, *, name: str | None = None) -> bool:
         """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
-        call, grants = current(), meant(self._expiries, self._live_grants, name)
+        call = current()
+        grants = meant(self._expiries, self._live_grants, name)
         if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")
         other = None if grants[0].owner == call.owner else grants[0].owner
@@ -237,7 +238,8 @@ class RWLock(ShippedPrimitive):
 
     def _release(self, mode: _RWMode) -> None:
         owner = current().owner
-        hold, block = self._holds.get(owner), block_of(owner)
+        hold = self._holds.get(owner)
+        block = block_of(owner)
         if hold is not None and (block.is_exact or self._expiries is not None):
             grants = meant(self._expiries, self._live_grants, None, is_release=True)
             if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
@@ -250,7 +252,8 @@ class RWLock(ShippedPrimitive):
         self._admit()
 
     def _check_asks_once(self, owner: Owner, mode: _RWMode) -> None:
-        held, awaited = self._holds.get(owner), self._waiting.get(owner)
+        held = self._holds.get(owner)
+        awaited = self._waiting.get(owner)
         if held is not None and held.mode is mode:
             raise RuntimeError(f"the caller holds the {mode.value} lock already, and it is not re-entrant")
         if held is not None:

@@ -99,7 +99,8 @@ class Holdings:
 
     def add(self, call: CallContext | Waiter, amount: int, ttl_s: float | None) -> OutstandingGrant:
         """Record a grant to a call."""
-        effects, owner = current().effects, call.owner
+        effects = current().effects
+        owner = call.owner
         self._grants += 1
         hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount)
         for key in _keys(owner):
@@ -144,7 +145,8 @@ class Holdings:
 
     def _matches(self, owner: Owner, first: Sequence[int]) -> Iterator[OutstandingGrant]:
         """Yield grants that a release may be matched to, the best first."""
-        every, keys = self._by_key[()], _keys(owner)[: 3 if self._by_anyone else 2]
+        every = self._by_key[()]
+        keys = _keys(owner)[: 3 if self._by_anyone else 2]
         meant = {number: every[number] for number in first if number in every}
         choices = [meant] if meant else [self._by_key[key] for key in keys if key in self._by_key]
         for spares, grants in product((True, False), choices):
@@ -163,9 +165,11 @@ class Holdings:
         """
         if self.expiries is not None:
             self.expiries.forget(hold.number)
-        returns, hold.returns = hold.returns, {}
+        returns = hold.returns
+        hold.returns = {}
         was_settled = self._by_key.get(self._widest(hold.owner)) is not hold.peers
-        back, new = hold.left, 0
+        back = hold.left
+        new = 0
         self._reduce(hold, hold.left)
         for owner, returned in returns.items():
             back += returned
@@ -275,7 +279,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if type(blocking) is int and blocking > 1:
             raise TypeError(f"acquire({blocking}) would take one permit: write acquire(n={blocking}) for {blocking}")
         timeout_s = semaphore_timeout_s(blocking, timeout)
-        n, ttl_s = at_least_one(n), None if ttl is None else time_limit_s(ttl, "ttl")
+        n = at_least_one(n)
+        ttl_s = None if ttl is None else time_limit_s(ttl, "ttl")
         self._check_can_be_had(n)
         if self._queue.turn() is None and n <= self._value:
             self._grant(current(), n, ttl_s)
@@ -306,7 +311,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         the caller's process or Ray task holds fewer than ``n`` permits; and so does a ``name`` whose grant has fewer.
         Raises GrantLost if some of the permits are, or could be, those of an expired grant; the rest are released.
         """
-        n, call, expiries = at_least_one(n), current(), self._holdings.expiries
+        n = at_least_one(n)
+        call = current()
+        expiries = self._holdings.expiries
         block = block_of(call.owner)
         is_any = expiries is None and name is None and not block.holder  # Then the search is not needed.
         grants = [] if is_any else meant(expiries, self._holdings.live_grants, name, is_release=True)

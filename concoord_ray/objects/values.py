@@ -136,7 +136,8 @@ class AtomicReference(Watchable[None, V]):
         return function(opened(self._value))
 
     def _swap(self, value: V) -> V:
-        before, self._value = self._value, self._checked(value)
+        before = self._value
+        self._value = self._checked(value)
         if self._history is not None:
             self._history.add(None, self._value)
         return before
@@ -328,7 +329,9 @@ class Map(Watchable[K, V], KeepsTimes):
         self, items: Mapping[K, V] | Iterable[tuple[K, V]], ttl: float | None = None, *, ephemeral: bool = False
     ) -> None:
         """Set several items, all with the same ``ttl`` and ``ephemeral``."""
-        entries, ttl, writer = dict(items), _checked_ttl(ttl), self._writer(ephemeral)
+        entries = dict(items)
+        ttl = _checked_ttl(ttl)
+        writer = self._writer(ephemeral)
         for key, value in entries.items():
             self._write(key, value, ttl, writer)
 
@@ -541,7 +544,8 @@ class Map(Watchable[K, V], KeepsTimes):
             return False
         if self._sweep_timer is not None:  # It would keep the map in memory.
             self._sweep_timer.cancel()
-            self._sweep_timer, self._sweep_at = None, math.inf
+            self._sweep_timer = None
+            self._sweep_at = math.inf
         return True
 
     @override

@@ -90,7 +90,8 @@ class _Wakeups(Primitive):
     def add(self, queue: WaitQueue, history: History, change: Change[Any, Any], call: tuple[int, int, int]) -> None:
         """Answer the calls in a queue with the latest change of ``history``, now or in their turn."""
         if call != self._call:
-            self._call, self._room = call, _WAKEUPS
+            self._call = call
+            self._room = _WAKEUPS
         self.due[queue] = history, history.version - 1, change
         if len(self.due) == 1:
             self._wake()
@@ -166,7 +167,8 @@ class History(Primitive):
         self.version += 1
         self._changes[self.version] = change
         if self._queue:
-            queue, self._queue = self._queue, WaitQueue()
+            queue = self._queue
+            self._queue = WaitQueue()
             wakeups = self._wakeups = whole._wakeups = whole._wakeups or _Wakeups(self.object_id)
             wakeups.add(queue, self, change, call)
         self.trim(max_bytes)
@@ -195,7 +197,8 @@ class History(Primitive):
         self._read_version = min(self._read_version, version)
 
     def _forget_idle_readers(self) -> None:
-        readers, now_ns = self._readers, current().effects.time_ns
+        readers = self._readers
+        now_ns = current().effects.time_ns
         while readers and next(iter(readers.values())).until_ns <= now_ns:
             readers.popitem(last=False)
 
@@ -227,7 +230,8 @@ class History(Primitive):
                 if not (selections[oldest]._readers or selections[oldest]._queue):
                     del selections[oldest]
             new = selections[selector] = History()
-            new.object_id, new._complete_after = self.object_id, self.version
+            new.object_id = self.object_id
+            new._complete_after = self.version
             if selector[0] is not None and selector[0] not in self._lengths:
                 self._lengths += (selector[0],)
         return selections[selector]
@@ -239,7 +243,8 @@ class History(Primitive):
         self, version: int, timeout_s: float | None, limit: int, reader: str | None, selector: _Selector | None
     ) -> list[Change[Any, Any]]:
         """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
-        version, part = version or self._origin, self.select(selector)
+        version = version or self._origin
+        part = self.select(selector)
         if part is self:
             return self._after_place(self._checked(version), timeout_s, limit, reader)
         if not part._complete_after <= version <= self.version:  # The object's history may reach further back.
@@ -334,7 +339,8 @@ class Watchable(ShippedContainer, Generic[K, V]):
         the changes after the version ``after``, so that this reader can ask for them. ``reader`` is any name that is
         unique to the reader; by default the calling thread is the reader. ``key`` and ``prefix`` are as in ``watch``.
         """
-        after, timeout_s = whole_number(after, "after"), wait_timeout_s(timeout)
+        after = whole_number(after, "after")
+        timeout_s = wait_timeout_s(timeout)
         if whole_number(limit, "limit") < 1:
             raise ValueError(f"limit={limit!r}: give one or more")
         selector = self._selector(key, prefix)

@@ -274,8 +274,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         for name, value in slots.items():
             setattr(self, name, value)
         if isinstance(attributes["_ready"], OrderedDict):  # Version 1.
-            self._ready, self._acknowledged = _ReadyItems(attributes["_ready"]), 0
-            self._retry_delay_s, self._max_retry_delay_s = _RETRY_DELAY_S, _MAX_RETRY_DELAY_S
+            self._ready = _ReadyItems(attributes["_ready"])
+            self._acknowledged = 0
+            self._retry_delay_s = _RETRY_DELAY_S
+            self._max_retry_delay_s = _MAX_RETRY_DELAY_S
         if "_receipts" not in attributes:  # Versions 1 and 2. Their items may not be unpickled yet.
             self._receipts = {int(receipt.partition("/")[0]): receipt for receipt in self._in_flight}
 
@@ -490,7 +492,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         the last attempt, the item becomes a dead letter at once, with this ``reason``. Return False, and change
         nothing, if the delivery is over. So a retry is safe.
         """
-        item, reason = self._find(delivery), str(reason)[:REASON_CHARACTERS]
+        item = self._find(delivery)
+        reason = str(reason)[:REASON_CHARACTERS]
         delay_s = None if delay is None else duration_s(delay, "delay")
         if item is not None:
             self._fail([item], reason, delay_s)
@@ -505,7 +508,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
         Return False, and change nothing, if the delivery is over. So a retry is safe.
         """
-        item, reason = self._find(delivery), str(reason)[:REASON_CHARACTERS]
+        item = self._find(delivery)
+        reason = str(reason)[:REASON_CHARACTERS]
         if item is not None:
             self._end_delivery(item)
             self._add_dead(item, reason)
@@ -521,7 +525,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         The item is ready at once, at the front of the queue. With a ``delay`` it waits for that many seconds instead,
         and then goes to the end. Return False, and change nothing, if the delivery is over. So a retry is safe.
         """
-        item, delay_s = self._find(delivery), duration_s(delay, "delay")
+        item = self._find(delivery)
+        delay_s = duration_s(delay, "delay")
         if item is not None:
             self._hand_back(item, delay_s, behind_older=True)
             self._serve()
@@ -535,7 +540,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Any process may call this. Unless the delivery is detached, it still ends earlier if its receiver does. Return
         False, and change nothing, if the delivery is over. A retry is safe.
         """
-        item, seconds = self._find(delivery), duration_s(seconds, "seconds")
+        item = self._find(delivery)
+        seconds = duration_s(seconds, "seconds")
         if item is not None:
             self._clear_alarm(item)
             self._set_alarm([item], seconds)
@@ -782,7 +788,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._receivers.park(self, timeout_s=timeout_s, note=wanted)
 
     def _deliver(self, call: CallContext | Waiter, wanted: _Detached | int | None) -> Any:
-        effects, scope = current().effects, call.owner.scope
+        effects = current().effects
+        scope = call.owner.scope
         most = wanted.most if isinstance(wanted, _Detached) else wanted
         held = Held(call.owner, effects.time_ns, effects.next_token())
         items = [self._ready.pop() for _ in range(min(most or 1, len(self._ready)))]
@@ -791,7 +798,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             item.held = held
             item.attempts += 1
             delivery = Delivery(item.value, item.id, item.attempts, item.receipt)
-            self._in_flight[delivery.receipt], self._receipts[item.id] = item, delivery.receipt
+            self._in_flight[delivery.receipt] = item
+            self._receipts[item.id] = delivery.receipt
             deliveries.append(delivery)
         if self._visibility_timeout_s is not None:
             self._set_alarm(items, self._visibility_timeout_s)
@@ -817,7 +825,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
     def _end_delivery(self, item: _WorkItem) -> None:
         assert item.held is not None
-        effects, scope = current().effects, item.held.owner.scope
+        effects = current().effects
+        scope = item.held.owner.scope
         effects.released(item.held.since_ns)
         del self._in_flight[self._receipts.pop(item.id)]
         of_scope = self._by_scope.get(scope, {})
@@ -896,7 +905,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             item.alarm = alarm
 
     def _clear_alarm(self, item: _WorkItem) -> None:
-        alarm, item.alarm = item.alarm, None
+        alarm = item.alarm
+        item.alarm = None
         if alarm is not None:
             del self._by_alarm[alarm][item.id]
             if not self._by_alarm[alarm]:

@@ -124,7 +124,8 @@ class Acceptor:
             self._receive_p1a(source, message)
 
     def _receive_p1a(self, source: Member, message: P1a) -> None:
-        epoch, ballot = message.view.epoch, message.ballot
+        epoch = message.view.epoch
+        ballot = message.ballot
         if self._refuse_if_dropped(source, epoch) or not self.join(message.view):
             return
         state = self._epochs[epoch]
@@ -136,7 +137,9 @@ class Acceptor:
         self._reply(source, answer)
 
     def _receive_p2a(self, source: Member, message: P2a) -> None:
-        epoch, ballot, slot = message.epoch, message.ballot, message.slot
+        epoch = message.epoch
+        ballot = message.ballot
+        slot = message.slot
         state = self._epochs.get(epoch)
         if state is None:  # The epoch is dropped or not joined yet. The leader repeats its p1a, which lets us join.
             self._refuse_if_dropped(source, epoch)

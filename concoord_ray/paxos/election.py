@@ -93,7 +93,8 @@ class QuorumCheck:
     def ask_spared(self) -> None:
         """Ping the acceptors that the current round has left out so far."""
         if self.round is not None and self.round.spared:
-            spared, self.round.spared = self.round.spared, ()
+            spared = self.round.spared
+            self.round.spared = ()
             self._send(spared, self.round.view, self.round.nonce)
 
     def end(self) -> None:
@@ -126,7 +127,8 @@ class QuorumCheck:
         else:
             current.sent_at_s = now_s
             current.spared = ()
-            promised, ballot = current.promised, leader.ballot
+            promised = current.promised
+            ballot = leader.ballot
             asked = [a for a in current.view.acceptors if a not in promised or (holds_ballot and promised[a] != ballot)]
             self._send(tuple(asked), current.view, current.nonce)
 
@@ -208,14 +210,17 @@ class Patience:
     def heard(self, ballot: Ballot, now_s: float) -> None:
         """Record a sign of life of this ballot's leader: a heartbeat, or on the leader itself a majority's answer."""
         if self._ballot not in (None, ballot) and not self._is_steady:
-            self.timeout_s, self._changed_at_s = min(2 * self.timeout_s, _MOST_PATIENCE * self._ordinary_s), now_s
+            self.timeout_s = min(2 * self.timeout_s, _MOST_PATIENCE * self._ordinary_s)
+            self._changed_at_s = now_s
         if ballot != self._ballot or now_s - self._last_s > self._gap_s:
             self._first_s = now_s
-        self._ballot, self._last_s = ballot, now_s
+        self._ballot = ballot
+        self._last_s = now_s
         if self._is_steady:
             self.timeout_s = self._ordinary_s
         elif now_s - self._changed_at_s >= _PATIENCE_LASTS * self._ordinary_s:
-            self.timeout_s, self._changed_at_s = max(self.timeout_s / 2, self._ordinary_s), now_s
+            self.timeout_s = max(self.timeout_s / 2, self._ordinary_s)
+            self._changed_at_s = now_s
 
     def expect_election(self) -> None:
         """Do not count the next election: the leader's connection has closed, or its view has ended."""
@@ -321,7 +326,8 @@ class LeaderElection:
         """
         if self.candidacy is not Candidacy.FOLLOWER or self.leader is None or not self.heard_lately(now_s):
             return False
-        first, timeout_s = self._first_probe, self.patience.timeout_s
+        first = self._first_probe
+        timeout_s = self.patience.timeout_s
         if first.ballot != self.leader_ballot or now_s - first.at_s > 3 * timeout_s:
             first = self._first_probe = _Probe(now_s, self.leader_ballot, next_slot)
         return now_s - first.at_s >= timeout_s / 2 and applied_slot >= first.next_slot

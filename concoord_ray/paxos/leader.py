@@ -208,7 +208,8 @@ class Leader:
         """Send p2a to the acceptors left out at first, for undecided slots proposed up to ``sent_before_s``."""
         for slot, commander in self._commanders.items():
             if commander.spared and commander.sent_at_s <= sent_before_s:
-                spared, commander.spared = commander.spared, ()
+                spared = commander.spared
+                commander.spared = ()
                 self._outputs.send.append(Send(spared, P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     def tick(self, now_s: float) -> None:

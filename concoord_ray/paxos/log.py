@@ -162,7 +162,8 @@ class LogRepair:
         else:
             self._patience_s = self._first_patience_s
         if peers:
-            self._asked_slot, self._asked_at_s = slot, now_s
+            self._asked_slot = slot
+            self._asked_at_s = now_s
             self._outputs.send.append(Send(peers, CatchUp(epoch, slot)))
 
     def forget(self) -> None:
@@ -178,7 +179,8 @@ class LogRepair:
 
     def tell_gathered(self, to: tuple[Member, ...], epoch: int) -> None:
         """Send the decisions in ``gathered``."""
-        gathered, self.gathered = self.gathered, []
+        gathered = self.gathered
+        self.gathered = []
         self.tell(to, gathered, epoch)
 
     def tell(self, to: tuple[Member, ...], decided: list[Decided], epoch: int) -> None:
@@ -195,7 +197,8 @@ class LogRepair:
             is_next = not page or one.slot == page[-1].slot + 1
             if page and (not is_next or size + len(one.value) > self._page_bytes):
                 self._tell_page(to, page, epoch)
-                page, size = [], 0
+                page = []
+                size = 0
             page.append(one)
             size += len(one.value)
         if page:

@@ -77,7 +77,8 @@ class ViewPlanner:
 
     def resize(self, size: Size, resized_slot: int) -> None:
         """Record the wanted numbers of acceptors and replicas, as set by the command in ``resized_slot``."""
-        self.size, self._resized_slot = size, resized_slot
+        self.size = size
+        self._resized_slot = resized_slot
 
     def heard(self, acceptor: Member, now_s: float) -> None:
         """Note that an acceptor has answered."""
@@ -129,7 +130,8 @@ class ViewPlanner:
         }
         acceptors: list[Member] = []
         for ordinal in range(self.size.acceptors):
-            member, other = named.get(ordinal), newest.get(ordinal)
+            member = named.get(ordinal)
+            other = newest.get(ordinal)
             if member is None or (other is not None and self._replaces(other, member, now_s)):
                 member = other
             if member is not None:

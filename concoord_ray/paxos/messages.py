@@ -428,5 +428,7 @@ class Outputs(msgspec.Struct, gc=False):
     def take(self) -> Outputs:
         """Return the requests collected so far, and start empty."""
         taken = Outputs(self.persist, self.send, self.decisions)
-        self.persist, self.send, self.decisions = [], [], []
+        self.persist = []
+        self.send = []
+        self.decisions = []
         return taken

@@ -229,7 +229,8 @@ class Replica:
 
         Each must have executed what earlier leaders have decided, and a follower must also keep up with this leader.
         """
-        truncation, view = self.truncation, self.view
+        truncation = self.truncation
+        view = self.view
 
         def lags(index: int) -> bool:
             if index == self.me.index:
@@ -565,7 +566,8 @@ class Replica:
         """Propose a stop-sign if the membership should change and the last view change is complete."""
         view = self.view
         if self.may_change_view(now_s):
-            slot, log_bytes = self.leader.next_slot, self.learner.log_bytes
+            slot = self.leader.next_slot
+            log_bytes = self.learner.log_bytes
             following = (
                 replace(view, epoch=view.epoch + 1, first_slot=slot + 1, is_last=True)
                 if self.is_ending
@@ -625,7 +627,8 @@ class Replica:
             self.outputs.send.append(Send((source,), Following(self.view.epoch, election.leader_ballot)))
 
     def _send_heartbeat(self, to: tuple[Member, ...]) -> None:
-        decided, below = self.learner.next_slot, self.truncation.below
+        decided = self.learner.next_slot
+        below = self.truncation.below
         of_leader = self.truncation.applied_slot, self.majority_times.is_far, self.truncation.recent_slot
         heartbeat = Heartbeat(self.view.epoch, self.leader.ballot, decided, below, self.time_ns, *of_leader)
         self.outputs.send.append(Send(to, heartbeat))

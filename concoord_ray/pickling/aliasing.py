@@ -74,7 +74,8 @@ def reducers() -> dict[Any, Reducer]:
 
 
 def _refuse(view: Any) -> NoReturn:
-    name, copy = type(view).__name__, "bytes" if type(view) is memoryview else "list"
+    name = type(view).__name__
+    copy = "bytes" if type(view) is memoryview else "list"
     raise TypeError(
         f"a snapshot would turn this {name} into a copy, which no longer follows the object that it looks into. Store "
         f"that object, and make the {name} where it is used; or store {copy}(...) of it"
@@ -198,7 +199,8 @@ class Memories:
     def _reduce_array(self, value: Any) -> Any:
         """Reduce a base array to its contents, and an array view to its base and its offset into the base."""
         numpy = self._numpy
-        plain, owner = numpy.ndarray.view(value, numpy.ndarray), self._owner(value)
+        plain = numpy.ndarray.view(value, numpy.ndarray)
+        owner = self._owner(value)
         memory = None
         if isinstance(owner, numpy.ndarray):
             memory = _memory(owner)
@@ -206,7 +208,8 @@ class Memories:
             memory = numpy.frombuffer(owner, "u1")
         if memory is None or not plain.itemsize:
             return self._reduce_alone(value, plain)
-        attributes, may_write = getattr(value, "__dict__", None), plain.flags.writeable
+        attributes = getattr(value, "__dict__", None)
+        may_write = plain.flags.writeable
         if owner is value or not plain.size:
             self._record_memory(value, _start_address(plain), plain.nbytes)
             contents = memory.tolist() if plain.dtype.hasobject else pickle.PickleBuffer(memory.view("u1"))
@@ -230,7 +233,8 @@ class Memories:
 
     def _owner(self, value: Any) -> Any:
         """Return the object that owns an array's memory."""
-        owner, base = None, value
+        owner = None
+        base = value
         while base is not None:
             owner = base
             if type(owner) is memoryview:

@@ -71,7 +71,8 @@ def _array(value: Any) -> list[Any]:
 
 def _masked_array(value: Any) -> list[Any]:
     numpy = sys.modules["numpy"]
-    data, mask = numpy.asarray(value.data), numpy.broadcast_to(numpy.ma.getmask(value), value.shape)
+    data = numpy.asarray(value.data)
+    mask = numpy.broadcast_to(numpy.ma.getmask(value), value.shape)
 
     def shown(start: int, stop: int) -> Any:
         return numpy.ma.array(data.flat[start:stop], mask=mask.flat[start:stop]).filled(numpy.zeros((), data.dtype))
@@ -96,7 +97,8 @@ def _numpy_type(dtype: Any) -> Any:
 
 
 def _numpy_items(items: Any) -> Any:
-    numpy, dtype = sys.modules["numpy"], items.dtype
+    numpy = sys.modules["numpy"]
+    dtype = items.dtype
     if dtype.names is not None:
         return [_numpy_items(items[name].flatten()) for name in dtype.names]
     if dtype.hasobject:
@@ -115,7 +117,8 @@ def _numpy_items(items: Any) -> Any:
 def _tensor(value: Any) -> list[Any]:
     """Read a tensor. Its ``grad`` is left out, as it is in an argument's pickle."""
     about = [str(value.dtype), str(value.layout), str(value.device), value.requires_grad, vars(value) or None]
-    torch, tensor = sys.modules["torch"], value.detach()
+    torch = sys.modules["torch"]
+    tensor = value.detach()
     if tensor.is_nested:
         return [*about, *tensor.unbind()]
     about.append(repr(tuple(tensor.shape)))
@@ -178,7 +181,9 @@ def _index(value: Any) -> list[Any]:
 
 def _column(value: Any) -> list[Any]:
     """Read any ``ExtensionArray``, which is what a column of a table is."""
-    pandas, numpy, dtype = sys.modules["pandas"], sys.modules["numpy"], value.dtype
+    pandas = sys.modules["pandas"]
+    numpy = sys.modules["numpy"]
+    dtype = value.dtype
     if type(value) is pandas.arrays.NumpyExtensionArray:
         return [numpy.asarray(value)]
     if isinstance(value, pandas.Categorical):
@@ -219,7 +224,8 @@ def _arrow_array(value: Any) -> list[Any]:
 
 
 def _arrow_items(part: Any) -> list[Any]:
-    arrow, kind = sys.modules["pyarrow"], part.type
+    arrow = sys.modules["pyarrow"]
+    kind = part.type
     types = arrow.types
     if isinstance(part, arrow.ChunkedArray):
         part = part.chunk(0) if part.num_chunks == 1 else part.combine_chunks()
@@ -233,7 +239,8 @@ def _arrow_items(part: Any) -> list[Any]:
         return [each.values for each in part]
     if not (types.is_nested(kind) or types.is_primitive(kind)) or types.is_null(kind):
         return list(part.to_pylist())  # Texts, bytes and decimals, which Python has exact types for.
-    is_valid, present = part.is_valid().to_numpy(zero_copy_only=False), part.drop_null() if part.null_count else part
+    is_valid = part.is_valid().to_numpy(zero_copy_only=False)
+    present = part.drop_null() if part.null_count else part
     if types.is_struct(kind):
         return [is_valid, *present.flatten()]
     if types.is_nested(kind):

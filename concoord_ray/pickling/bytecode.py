@@ -32,7 +32,8 @@ class Variables(NamedTuple):
 
 def variables_of(function: FunctionType) -> Variables:
     """Return the globals, defaults and closure of a function."""
-    code, namespace = function.__code__, function.__globals__
+    code = function.__code__
+    namespace = function.__globals__
     parameters = code.co_varnames[: code.co_argcount]
     bound = dict(zip(reversed(parameters), reversed(function.__defaults__ or ()), strict=False))
     bound.update(function.__kwdefaults__ or {})
@@ -44,7 +45,8 @@ def variables_of(function: FunctionType) -> Variables:
 
 def bind(function: FunctionType, name: str, value: Any) -> None:
     """Set one of the ``Variables.bound`` of a function."""
-    code, defaults = function.__code__, function.__defaults__ or ()
+    code = function.__code__
+    defaults = function.__defaults__ or ()
     if name in code.co_freevars:
         (function.__closure__ or ())[code.co_freevars.index(name)].cell_contents = value
     elif name in (keywords := function.__kwdefaults__ or {}):

@@ -66,7 +66,8 @@ class _ViewReader(io.RawIOBase):
         return True
 
     def readinto(self, buffer: Any, /) -> int:
-        part, self._left = self._left[: len(buffer)], self._left[len(buffer) :]
+        part = self._left[: len(buffer)]
+        self._left = self._left[len(buffer) :]
         memoryview(buffer)[: len(part)] = part
         return len(part)
 

@@ -126,7 +126,8 @@ class CommandCache:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return the function's result, from the cache if it is there."""
-        call, (maxsize, typed) = executing(), self._parameters
+        call = executing()
+        (maxsize, typed) = self._parameters
         key: Any = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args  # As functools makes it.
         is_shared = _is_plain(key)
         if call is None or (self.version == b"" and not is_shared):
@@ -158,14 +159,16 @@ class CommandCache:
         if caches.get((self.version, "clears"), 0) != self.clears:
             if not call.effects.may_store():
                 return OrderedDict()
-            caches[self.version], caches[self.version, "clears"] = OrderedDict(), self.clears
+            caches[self.version] = OrderedDict()
+            caches[self.version, "clears"] = self.clears
         entries: OrderedDict[Any, Any] = caches.setdefault(self.version, OrderedDict())
         return entries
 
     def _of_command(self) -> Any:
         command = executing()
         if self._cached is None or command is not self._command:
-            self._cached, self._command = functools.lru_cache(*self._parameters)(self.__wrapped__), command
+            self._cached = functools.lru_cache(*self._parameters)(self.__wrapped__)
+            self._command = command
         return self._cached
 
     def _unstorable(self, result: Any) -> Any:
@@ -182,7 +185,8 @@ class CommandCache:
         """Return the size of the cache. Hits and misses are not counted, since most reads run on one replica only."""
         text = "cache_info() counts no hits or misses of earlier calls on a replica. Count them in an attribute."
         warnings.warn(text, RuntimeWarning, stacklevel=2)
-        info, call = self._of_command().cache_info(), executing()
+        info = self._of_command().cache_info()
+        call = executing()
         return info._replace(currsize=info.currsize + len(self.entries) + len(self._of_object(call) if call else ()))
 
     def cache_parameters(self) -> dict[str, Any]:
@@ -240,7 +244,8 @@ def reduce_cache(given: Any, *, is_state: bool) -> Any:
     cache = replicable(given)
     make, args, state = cache.__reduce__()
     if is_state:
-        state["version"], state["clears"] = cache.version if cache is given else None, cache.clears
+        state["version"] = cache.version if cache is given else None
+        state["clears"] = cache.clears
         state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
     elif type(cache.__wrapped__) is FunctionType:
         state["version"] = hashlib.blake2b(b"".join(sorted(_Graph(cache.__wrapped__).reached_by(0)))).digest()[:16]
@@ -442,7 +447,8 @@ def fields_of(cls: Any) -> tuple[str, ...]:
         return tuple(getattr(cls, "_fields", ()))
     members = {name: each for base in reversed(cls.__mro__) for name, each in without_additions(vars(base)).items()}
     slots = sorted(name for name, each in members.items() if type(each) is MemberDescriptorType and name[:2] != "__")
-    compare, init = members["__eq__"], members["__init__"]
+    compare = members["__eq__"]
+    init = members["__init__"]
     if "__dataclass_fields__" in members and (slots or type(compare) is FunctionType):
         return tuple(field.name for field in dataclasses.fields(cls))
     if declared := members.get("__match_args__") if type(compare) is FunctionType else None:
@@ -593,8 +599,10 @@ def _is_sunder(name: str) -> bool:
 def _of_function(function: FunctionType) -> list[Any]:
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
-    code, variables = function.__code__, variables_of(function)
-    names, changed = [name for each in nested_code(code) for name in each.co_names], set(changed_by(code))
+    code = function.__code__
+    variables = variables_of(function)
+    names = [name for each in nested_code(code) for name in each.co_names]
+    changed = set(changed_by(code))
     used = {name: type(value) if name in changed else _used(value, names) for name, value in variables.globals.items()}
     return [code, variables.bound, sorted(vars(function).items()), *used.items()]
 
@@ -628,7 +636,8 @@ def used_part(module: ModuleType) -> dict[str, Any]:
 
 
 def _of_code(code: CodeType) -> list[Any]:
-    steps, consts = code.co_code, own_constants(code)
+    steps = code.co_code
+    consts = own_constants(code)
     if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
         used = list(dis.get_instructions(code))
         steps = repr([(step.opcode, 0 if step.opcode in dis.hasconst else step.arg) for step in used]).encode()
@@ -676,7 +685,8 @@ _CODE = frozenset({identity(FunctionType), identity(property), identity(classmet
 
 def _full_name_of(code: Any) -> str:
     """Return the ``Version.full_name`` of a class. Ray's copy of a class gets the name of the original."""
-    module, name = code.__module__, getattr(code, "__qualname__", code.__name__)
+    module = code.__module__
+    name = getattr(code, "__qualname__", code.__name__)
     found = found_at(module, name)
     if found is None and "<locals>" not in name and (module == "__main__" or module not in sys.modules):
         return "" if issubclass(type(code), TypeVar) else name_of(code)
@@ -700,7 +710,8 @@ def _name_copies(module: str) -> None:
 
     Ray's copy of ``Outer.Inner`` is just called ``Inner``, so this looks for the class that has it as an attribute.
     """
-    todo, seen = [object], {identity(object)}
+    todo = [object]
+    seen = {identity(object)}
     for base in todo:  # The loop appends to it.
         new = [each for each in type.__subclasses__(base) if identity(each) not in seen]
         seen.update(map(identity, new))
@@ -713,7 +724,8 @@ def _name_copies(module: str) -> None:
             if issubclass(type(inner), type) and name == inner.__name__ and inner is not each:
                 outer[identity(inner)] = each
     for each in classes:
-        names, at = [each.__qualname__], outer.get(identity(each))
+        names = [each.__qualname__]
+        at = outer.get(identity(each))
         while at is not None and at.__qualname__ not in names:
             names.append(at.__qualname__)
             at = outer.get(identity(at))

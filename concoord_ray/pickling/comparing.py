@@ -180,14 +180,16 @@ class Sampler(_ContentWalk):
         """
         if 2 * self._walk(instance, budget) < budget:
             return _hash(self.tokens)
-        sample, self._looks_at_ends = self.tokens, True
+        sample = self.tokens
+        self._looks_at_ends = True
         self._walk(instance, budget)
         self._looks_at_ends = False
         self.tokens[:0] = sample
         return _hash(self.tokens)
 
     def _walk(self, value: Any, budget: int) -> int:
-        self.tokens, self._open = [], {}
+        self.tokens = []
+        self._open = {}
         try:
             return self.add(value, max(1, budget))
         except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
@@ -233,7 +235,8 @@ class Sampler(_ContentWalk):
         ends = _last_items(base, value) if self._looks_at_ends else None
         if ends is None:
             return super()._add_entries(base, value, budget)
-        left, unread = budget, sum(identity(type(each)) not in PLAIN for each in ends)
+        left = budget
+        unread = sum(identity(type(each)) not in PLAIN for each in ends)
         for each in ends:
             if not left:
                 break
@@ -376,7 +379,8 @@ class ResultHasher(Sampler):
 
     @override
     def contents(self, value: Any, kind: TypeInfo) -> list[Any]:
-        found, versions = super().contents(value, kind), self._versions_of(type(value))
+        found = super().contents(value, kind)
+        versions = self._versions_of(type(value))
         if self._readers.get(identity(type(value))) is None:
             self.versions.update(versions)
         elif "pandas" in versions:  # Its major versions store texts and times in other types.

@@ -226,11 +226,13 @@ class Walk:
         """
         if identity(type(value)) in PLAIN:
             return self._add_plain(value, budget)
-        at, depth = identity(value), len(self._open)
+        at = identity(value)
+        depth = len(self._open)
         if at in self._open:  # A cycle.
             self.tokens.append(_MARK + b"^" + encode_plain(depth - self._open[at]))
             return 1
-        cls, left = type(value), budget - 1
+        cls = type(value)
+        left = budget - 1
         kind = self._kind(cls)
         self.tokens.append(kind.token)
         if depth == MAX_DEPTH:
@@ -341,7 +343,9 @@ class Walk:
             return min(len(found), budget)
         if size > budget:
             return 0
-        start, cost, added = len(self.tokens), 0, []
+        start = len(self.tokens)
+        cost = 0
+        added = []
         for element in found:
             cost += self.add(element, budget // size)
             added.append(b"".join(self.tokens[start:]))
@@ -364,7 +368,9 @@ class WholeWalk(Walk):
         """Return the hash of ``value``, or its encoding if it is of a plain type. ``tokens`` is left unchanged."""
         if identity(type(value)) in PLAIN:
             return _plain(value)
-        at, start, cycles = identity(value), len(self.tokens), self._cycles
+        at = identity(value)
+        start = len(self.tokens)
+        cycles = self._cycles
         if at in self._walked:
             if known := self._walked[at][1]:
                 return known

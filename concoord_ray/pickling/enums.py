@@ -67,7 +67,8 @@ def make_enum(
     for made in ("__init__", "__new_member__"):
         if made in vars(cls):
             delattr(cls, made)
-    cls.__module__, cls.__qualname__ = module, qualname
+    cls.__module__ = module
+    cls.__qualname__ = qualname
     return cls  # type: ignore[no-any-return]
 
 
@@ -83,7 +84,8 @@ def fill_enum(cls: Any, state: dict[str, Any]) -> dict[str, Any]:
 
 def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
     """Return the ``__reduce__`` tuple for an enum member. ``names`` are the names of all members of its enum."""
-    cls, value = type(member), member._value_
+    cls = type(member)
+    value = member._value_
     if "_sent_" in vars(member):
         return member_of, (cls, *member._sent_)
     parts = {member._name_: value} if member._name_ in names else {}
@@ -113,7 +115,8 @@ def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tup
         return functools.reduce(operator.or_, known)
     if _UNKNOWN not in vars(cls):
         setattr(cls, _UNKNOWN, {})
-    unknown, name = vars(cls)[_UNKNOWN], "|".join(sorted(parts))
+    unknown = vars(cls)[_UNKNOWN]
+    name = "|".join(sorted(parts))
     if name not in unknown:
         member = unknown[name] = cls._member_type_.__new__(cls, *data)
         value = sum(each._value_ for each in known) if issubclass(cls, enum.Flag) else parts[name]

@@ -101,7 +101,8 @@ class OpaqueValue(Closed):
         assert self.data is not None
         value = load(self.data, resolve)
         if for_good:
-            self.data, self.parts = None, (value,)
+            self.data = None
+            self.parts = (value,)
         return value
 
     def versions(self) -> list[Version]:
@@ -388,7 +389,8 @@ class _Opener:
 
 def decode_result(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
     """Decode a result in the caller's process, like ``decode``. Raises UnreadableValue if that fails."""
-    opener, result = _Opener(), None
+    opener = _Opener()
+    result = None
     try:
         result = OwnTypes(opener.makers).load(data, resolve)
     except (Exception, SystemExit, GeneratorExit) as error:  # As above.

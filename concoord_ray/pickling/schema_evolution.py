@@ -36,7 +36,9 @@ def as_instance_of(cls: Any, value: Any) -> Any:
     Return None if the value cannot be converted. That is the case if the value has a field that ``cls`` lacks and that
     is not at its default, or if ``cls`` has an additional field without a default.
     """
-    theirs, ours, defaults = known_fields(type(value)), known_fields(cls), defaults_of(type(value))
+    theirs = known_fields(type(value))
+    ours = known_fields(cls)
+    defaults = defaults_of(type(value))
     given = {
         **getattr(value, "__dict__", {}),
         **{name: getattr(value, name) for name in theirs if hasattr(value, name)},

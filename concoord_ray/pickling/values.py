@@ -441,7 +441,8 @@ def imported(module: str, name: str = "") -> Any:
             f"concoord.restart(runtime_env=...)",
             name=module,
         )
-        missing.what, missing.why = what, why
+        missing.what = what
+        missing.why = why
         raise missing from error
 
 
@@ -606,7 +607,8 @@ class OwnTypes:
         return None
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
-        version, module = version_from(sent), namespace.get("__module__")
+        version = version_from(sent)
+        module = namespace.get("__module__")
         own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
         own = _built.get(version.id) if own is None else own
         if own is None:
@@ -713,7 +715,8 @@ def encode(
         return data
     buffer = io.BytesIO()
     pickler = pickler_class(buffer)
-    pickler.referred, pickler.objects = referred, objects
+    pickler.referred = referred
+    pickler.objects = objects
     pickler.dump(value)
     return buffer.getvalue()
 

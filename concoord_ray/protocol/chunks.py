@@ -77,7 +77,8 @@ class ChunkedBytes:
         """Yield the ``size`` bytes from offset ``begin`` on, piece by piece. Whole pieces are not copied."""
         index = bisect_right(self._begins, begin) - 1
         while size > 0 and begin < self._size:
-            piece, first = self.pieces[index], begin - self._begins[index]
+            piece = self.pieces[index]
+            first = begin - self._begins[index]
             part = piece[first : first + size]
             yield part
             begin += len(part)

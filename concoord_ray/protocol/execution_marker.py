@@ -56,7 +56,8 @@ class Marker:
 
     def __init__(self) -> None:
         self.memory: Any = bytearray(SIZE_BYTES)
-        self.slot, self.entry = OUTSIDE_LOG, BEFORE_ENTRIES
+        self.slot = OUTSIDE_LOG
+        self.entry = BEFORE_ENTRIES
         self.session = self._step = self._blamed = 0
 
     def mark(self, object_id: int, method: str, kind: FaultKind = FaultKind.OTHER) -> None:
@@ -69,7 +70,8 @@ class Marker:
     @contextmanager
     def blaming(self, object_id: int) -> Iterator[None]:
         """Blame one object for all user code that runs in a block."""
-        before, self._blamed = self._blamed, self._blamed or object_id
+        before = self._blamed
+        self._blamed = self._blamed or object_id
         try:
             yield
         finally:
@@ -87,7 +89,8 @@ class Marker:
 def position_in(memory: Any) -> Position:
     """Decode the memory of a ``Marker``, which says what user code was started last."""
     step, slot, entry, object_id, method, kind, session = _LAYOUT.unpack_from(memory)
-    name, is_collecting = method.rstrip(b"\0").decode(errors="ignore"), bool(memory[SIZE_BYTES - 1])
+    name = method.rstrip(b"\0").decode(errors="ignore")
+    is_collecting = bool(memory[SIZE_BYTES - 1])
     return Position(step, slot, entry, object_id, name, FaultKind(kind), is_collecting, session)
 
 

@@ -56,7 +56,8 @@ def decode_segments(data: bytes, origin: str) -> Iterator[Segment]:
     Raises StorageCorrupt at the first segment that is damaged or incomplete, after yielding those before it.
     Raises StorageError if a segment is intact, but of a format that this release does not read.
     """
-    view, begin = memoryview(data), 0
+    view = memoryview(data)
+    begin = 0
     while begin < len(view):
         body = begin + _PREFIX.size
         if body > len(view):

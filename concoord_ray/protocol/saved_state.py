@@ -58,7 +58,9 @@ class SavedState(msgspec.Struct, frozen=True):
 
         Raises StorageCorrupt, which names ``origin``, if slots are missing or are another ensemble's.
         """
-        values, first_slot, python = list(self.values), self.first_slot, self.python
+        values = list(self.values)
+        first_slot = self.first_slot
+        python = self.python
         for segment in segments:
             next_slot = first_slot + len(values)
             if segment.ensemble != self.ensemble:

@@ -39,7 +39,8 @@ def stored(tag: str, *, version: int = 1) -> Callable[[_Code], _Code]:
         name = code.__module__, code.__name__
         if tag in _by_tag and _by_name.get(name) != (tag, _by_tag[tag][1]):  # Else its module was loaded again.
             raise ValueError(f"{code.__name__} needs another tag than {tag!r}, which {_by_tag[tag][0]!r} has.")
-        _by_tag[tag], _by_name[name] = (code, version), (tag, version)
+        _by_tag[tag] = (code, version)
+        _by_name[name] = (tag, version)
         return code
 
     return declare

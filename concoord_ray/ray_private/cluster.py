@@ -227,7 +227,8 @@ def worker_ports(node_id: str) -> Sequence[int]:
     try:
         raylets = [words for _, words in _commands() if f"--node_id={node_id}" in words]
         options = dict(word.partition("=")[::2] for words in raylets for word in words)
-        low, high = int(options["--min_worker_port"]), int(options["--max_worker_port"])
+        low = int(options["--min_worker_port"])
+        high = int(options["--max_worker_port"])
     except signs_of_change():
         return ()
     if listed := options.get("--worker_port_list"):

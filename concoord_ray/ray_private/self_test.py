@@ -29,7 +29,8 @@ _PATIENCE_S = 30.0
 _POLL_S = 0.02
 #: These errors also come from a busy machine, or from a GCS that is away. A trial that raises one is repeated.
 _PASSING = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
-_ATTEMPTS, _RETRY_S = 6, 10.0
+_ATTEMPTS = 6
+_RETRY_S = 10.0
 
 
 def untested_release() -> list[str]:

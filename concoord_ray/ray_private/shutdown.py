@@ -22,7 +22,8 @@ def before_shutdown(leave: Callable[[], None]) -> None:
     try:
         module, name = disconnecting_function()
     except signs_of_change():
-        module, name = sys.modules["ray"], "shutdown"
+        module = sys.modules["ray"]
+        name = "shutdown"
     disconnect = getattr(module, name)
 
     @functools.wraps(disconnect)

@@ -114,7 +114,8 @@ def _was_forked_before_import() -> bool:
     If Ray's internals change: a child hangs in its first call if its parent had not used this package before the fork.
     """
     with contextlib.suppress(*signs_of_change(), OSError):
-        logs, known = Path(find(_WORKER, "global_worker.node.get_logs_dir_path")()), worker_id().hex()
+        logs = Path(find(_WORKER, "global_worker.node.get_logs_dir_path")())
+        known = worker_id().hex()
         own = (logs / f"python-core-{kind}-{known}_{os.getpid()}.log" for kind in ("worker", "driver"))
         return not any(map(Path.exists, own)) and any(logs.glob(f"python-core-*-{known}_*.log"))
     return False
@@ -223,7 +224,8 @@ def before_client_closes(leave: Callable[[], None]) -> None:
     with contextlib.suppress(*signs_of_change()):
         if not find("ray.util.client", "ray.is_default")():
             raise ConfigurationError("Ensembles cannot be used with ray.init(allow_multiple=True): leave that out.")
-        close, _client().close = _client().close, leave_first
+        close = _client().close
+        _client().close = leave_first
 
 
 def task_attempt() -> int:
@@ -262,7 +264,8 @@ def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
     while frame is not None:
         if (frame.f_globals.get("__name__"), frame.f_code.co_name) == _LOOP:
             return True, above
-        above, frame = frame, frame.f_back
+        above = frame
+        frame = frame.f_back
     return False, None
 
 
@@ -321,7 +324,8 @@ def new_token(dropped: Callable[[], None]) -> ray.ObjectRef[bytes] | None:
     it is deleted.
     """
     try:
-        add, token = find(_WORKER, _ADD_DROPPED), ray.put(b"")
+        add = find(_WORKER, _ADD_DROPPED)
+        token = ray.put(b"")
         return token if add(token, lambda _: dropped()) else None
     except signs_of_change():
         return None
@@ -547,11 +551,13 @@ class OwnRefs:
 
         Return the encoded reply that points the ref's readers to the object store, or None if storing has failed.
         """
-        found, buffer = self._context.serialize(value), None
+        found = self._context.serialize(value)
+        buffer = None
         stored = StoredValue(key, self._address, found.metadata, value if type(value) is bytes else found.to_bytes())
         failures: tuple[type[Exception], ...] = ray.exceptions.RayError, *signs_of_change()
         try:
-            storing, until_s = store(stored), time.monotonic() + _STORE_WITHIN_S
+            storing = store(stored)
+            until_s = time.monotonic() + _STORE_WITHIN_S
             while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):
                 pass
             ray.get(storing, timeout=0)
@@ -583,7 +589,8 @@ class OwnRefs:
                         lingering.append((time.monotonic(), self._stored.pop(key, None)))
 
     def _answer(self, value: Any) -> bytes:
-        found, answer = self._context.serialize(value), self._make_answer()
+        found = self._context.serialize(value)
+        answer = self._make_answer()
         answer.object.data = value if type(value) is bytes else found.to_bytes()
         answer.object.metadata = found.metadata
         return bytes(answer.SerializeToString())
@@ -611,7 +618,10 @@ class Records:
     """A key-value store for the whole cluster, as durable as Ray's GCS. Each call asks GCS, and blocks."""
 
     def __init__(self, get: Any, put: Any, delete: Any, keys: Any) -> None:
-        self._get, self._put, self._delete, self._keys = get, put, delete, keys
+        self._get = get
+        self._put = put
+        self._delete = delete
+        self._keys = keys
 
     def get(self, key: str) -> bytes | None:
         """Return the value of a key, None if it has none."""

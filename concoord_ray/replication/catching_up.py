@@ -46,7 +46,8 @@ class Lag:
         #: The leader's applied slots that this replica has not reached, each with the time of its first heartbeat.
         self._marks: deque[tuple[int, float]] = deque(maxlen=_MOST_MARKS)
         self._heartbeats_behind = 0
-        self._applied_slot, self._moved_at_s = 0, -math.inf
+        self._applied_slot = 0
+        self._moved_at_s = -math.inf
         self._skip_above: int | None = None
         #: The lag that was left when the last snapshot had been restored.
         self._snapshot_s = 0.0
@@ -63,13 +64,17 @@ class Lag:
 
     def got_snapshot(self) -> None:
         """Stop asking for a snapshot. If this one is not restored, the next is asked for only at twice the lag."""
-        self._skip_above, self._was_restoring = None, True
+        self._skip_above = None
+        self._was_restoring = True
 
     def heard(self, leaders_slot: int, now_s: float) -> None:
         """Handle a heartbeat of a leader that has applied every slot below ``leaders_slot``."""
-        replica, marks, applied_slot = self._replica, self._marks, self._replica.truncation.applied_slot
+        replica = self._replica
+        marks = self._marks
+        applied_slot = self._replica.truncation.applied_slot
         if applied_slot != self._applied_slot:
-            self._applied_slot, self._moved_at_s = applied_slot, now_s
+            self._applied_slot = applied_slot
+            self._moved_at_s = now_s
         while marks and marks[0][0] <= applied_slot:
             marks.popleft()
         lag_s = now_s - marks[0][1] if marks else 0.0
@@ -96,4 +101,5 @@ class Lag:
         left_s = allowed_s - self._paused_s
         share = min(_FIRST_SHARE + self._paused_s / allowed_s, _MOST_SHARE, left_s) if left_s > 0 else 0.0
         self._paused_s = max(0.0, self._paused_s + (share - _LASTING_SHARE) * self._config.heartbeat_interval_s)
-        self._replica.asked_pace, self._replica.is_slow = 1 - share, allowed_s > 0 and left_s < _FIRST_SHARE
+        self._replica.asked_pace = 1 - share
+        self._replica.is_slow = allowed_s > 0 and left_s < _FIRST_SHARE

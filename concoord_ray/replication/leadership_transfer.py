@@ -86,13 +86,16 @@ class SlowLink:
 
     def tick(self, now_s: float) -> None:
         """Pause and then hand over, if this replica leads and another one is much nearer to a majority."""
-        replica, times = self._replica, self._replica.majority_times
+        replica = self._replica
+        times = self._replica.majority_times
         if replica.slow_link and times.samples_s and _MUCH * times.samples_s[-1] < self._slow_s:
-            replica.slow_link, self._not_before_s = "", {}
+            replica.slow_link = ""
+            self._not_before_s = {}
         own_s = times.quantile_s(0, now_s) if replica.is_leader else math.inf
         nearer = self._nearer(own_s) if own_s < math.inf else []
         if nearer:
-            self._slow_s, (other_s, other) = own_s, nearer[0]
+            self._slow_s = own_s
+            (other_s, other) = nearer[0]
             replica.slow_link = f"a majority answers it in {own_s:.3f} s, and replica {other.index} in {other_s:.3f} s"
         if not replica.is_pausing:
             self._paused_at_s = self._quiet_at_s = now_s
@@ -102,7 +105,8 @@ class SlowLink:
             self._make_way(untried[0], now_s)
 
     def _make_way(self, to: Member, now_s: float) -> None:
-        replica, timeout_s = self._replica, self._replica.election.patience.timeout_s
+        replica = self._replica
+        timeout_s = self._replica.election.patience.timeout_s
         measuring_s = _GRACE * timeout_s + 2 * self._slow_s
         if replica.leader.slots_in_flight or not replica.truncation.has_caught_up(to.index, replica.view):
             self._quiet_at_s = now_s

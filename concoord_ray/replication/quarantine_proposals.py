@@ -43,7 +43,9 @@ class QuarantineProposer:
         self._differences = () if fault else differences
         fault = fault or next(iter(differences), None)
         if fault is not self.fault:
-            self.fault, self.fault_at_s, self._is_proposed = fault, now_s, False
+            self.fault = fault
+            self.fault_at_s = now_s
+            self._is_proposed = False
             self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: FaultRecord) -> None:
@@ -59,7 +61,8 @@ class QuarantineProposer:
 
         A replica whose state is wrong does not count: it is waiting for this replica's snapshot, and cannot take over.
         """
-        replica, fault = self._replica, self.fault
+        replica = self._replica
+        fault = self.fault
         if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:
             return False
         return any(
@@ -72,7 +75,9 @@ class QuarantineProposer:
         replica = self._replica
         leadership = (replica.view.epoch, replica.leader.ballot) if replica.is_leader else None
         if leadership != self._leadership:
-            self._leadership, self._leads_since_s, self._is_proposed = leadership, now_s, False
+            self._leadership = leadership
+            self._leads_since_s = now_s
+            self._is_proposed = False
             self._reported.clear()
 
     def take_due(self, now_s: float) -> tuple[FaultRecord, ...]:
@@ -85,7 +90,8 @@ class QuarantineProposer:
         # An adopted slot that is not decided yet may carry an earlier leader's fault record.
         if self._replica.learner.next_slot < leader.adopted_below:
             return ()
-        due, self._reported = self._reported, []
+        due = self._reported
+        self._reported = []
         is_complete = not self._differences or self._replica.truncation.applied_slot >= leader.next_slot
         if self.fault is not None and not self._is_proposed and is_complete and self._has_waited(self.fault, now_s):
             self._is_proposed = True
@@ -112,7 +118,8 @@ class QuarantineProposer:
 
     def _complete(self, fault: FaultRecord) -> FaultRecord:
         """Complete a fault for the log: set its slot, and say which of the skipped calls may have been answered."""
-        replica, below = self._replica, self._answered_below()
+        replica = self._replica
+        below = self._answered_below()
         if fault.slot == OUTSIDE_LOG:
             return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)
         if fault.slot >= below or fault.kind is FaultKind.STATE:

@@ -101,7 +101,8 @@ class Backlog:
     """
 
     def __init__(self, config: Config) -> None:
-        self._max_taken, self._max_taken_bytes = config.max_queued_commands, config.max_queued_bytes
+        self._max_taken = config.max_queued_commands
+        self._max_taken_bytes = config.max_queued_bytes
         self._limit_bytes = min(_MAX_BATCH_BYTES, config.max_payload_bytes)
         #: The entries that wait to be proposed, and their size.
         self.waiting: list[Entry] = []
@@ -127,7 +128,8 @@ class Backlog:
 
     def next_batch(self, slot: int) -> tuple[Entry, ...]:
         """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
-        entries, size_bytes = self.waiting, self._waiting_bytes
+        entries = self.waiting
+        size_bytes = self._waiting_bytes
         if len(entries) <= _MAX_BATCH_COMMANDS and size_bytes <= self._limit_bytes:
             self.waiting = []
         else:
@@ -296,7 +298,8 @@ class Readings:
 
     def advance(self, now_s: float) -> None:
         """Move reads on to their next stage, and begin a confirmation round if one is needed."""
-        confirming, replica = self._confirming, self._replica
+        confirming = self._confirming
+        replica = self._replica
         if confirming is not None and replica.confirmed_nonce >= confirming.nonce:
             self._confirmed.append(confirming)
             self._confirming = None
@@ -324,7 +327,8 @@ class Readings:
 
     def _release(self) -> None:
         """Let as many reads run as the limit allows, except those whose clients have no room for the results."""
-        turn, left = self._turn, len(self._turn)
+        turn = self._turn
+        left = len(self._turn)
         while left > 0:
             if len(self._running) >= self._at_once:
                 return
@@ -398,7 +402,8 @@ class Service:
         #: The slow method that clients were last told of, and the earliest time to tell them of another.
         self._in_the_way, self._tell_again_at_s = "", now_s
         self._config = config
-        self._max_payload_bytes, self._large_bytes = config.max_payload_bytes, config.max_payload_bytes // 2
+        self._max_payload_bytes = config.max_payload_bytes
+        self._large_bytes = config.max_payload_bytes // 2
         #: The size of the largest recent call or result above ``_large_bytes``, and when it came.
         self._largest_bytes, self._largest_at_s = 0, now_s
         self._clients: dict[Member, None] = {}
@@ -489,7 +494,8 @@ class Service:
 
     def _may_log_copy(self) -> bool:
         """Return whether to propose the next pieces of copies. Large ones leave most of the window to calls."""
-        leader, first = self.replica.leader, self.anti_entropy.copies.first_own
+        leader = self.replica.leader
+        first = self.anti_entropy.copies.first_own
         has_room = first is not None and (first.size_bytes <= self._config.copy_piece_bytes or leader.has_window(2))
         return has_room and self._may_stamp() and self.replica.learner.next_slot >= leader.adopted_below
 
@@ -570,7 +576,8 @@ class Service:
     def held_up(self, method: str, now_s: float) -> None:
         """Tell the clients which slow method their calls wait behind, if that has changed. Empty means none."""
         if method != self._in_the_way and now_s >= self._tell_again_at_s:
-            self._in_the_way, self._tell_again_at_s = method, now_s + self._config.retransmit_interval_s
+            self._in_the_way = method
+            self._tell_again_at_s = now_s + self._config.retransmit_interval_s
             if self.replica.is_leader:
                 self.to_clients += [(client, HeldUp(method)) for client in self._clients]
 
@@ -590,7 +597,8 @@ class Service:
         else:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
-                self._time_ns, self._time_at_s = message.time_ns, now_s
+                self._time_ns = message.time_ns
+                self._time_at_s = now_s
                 self.state.lag.heard(message.applied_slot, now_s)
         self._notice_leadership(now_s)
 
@@ -636,17 +644,20 @@ class Service:
         """Handle the executor's results for some slots."""
         self.applied_slot = self.replica.truncation.applied_slot = applied.next_slot
         if applied.time_ns > self.now_ns(now_s):
-            self._time_ns, self._time_at_s = applied.time_ns, now_s
+            self._time_ns = applied.time_ns
+            self._time_at_s = now_s
         if self.readings.early:
             self.readings.applied(applied.next_slot)
         self._next_deadline_ns = applied.next_deadline_ns
         self._horizon_ns = applied.horizon_ns
         self._backlog.applied(applied.next_slot)
-        self._overfull, self.last_token = applied.crowded, applied.last_token
+        self._overfull = applied.crowded
+        self.last_token = applied.last_token
         if applied.raised:
             self._raised.update(((each.slot, each.objects[0]), None) for each in applied.raised)
         if len(self._raised) > _MAX_RAISED or self._stamped_slot < 0 or applied.held:
-            self._raised, self._checked_slot = {}, applied.next_slot
+            self._raised = {}
+            self._checked_slot = applied.next_slot
         if applied.size is not None:
             self.replica.membership.resize(applied.size, applied.resized_slot)
         if applied.quarantined is not None:
@@ -693,7 +704,8 @@ class Service:
     def answer_released(self) -> None:
         """Send the replies that have waited for copies which are committed now."""
         copies = self.anti_entropy.copies
-        released, copies.released = copies.released, []
+        released = copies.released
+        copies.released = []
         for reply in released:
             self.answer(reply)
 
@@ -758,7 +770,8 @@ class Service:
 
     def log_digests(self, now_s: float) -> None:
         """If this replica leads, propose its digests that no batch has taken yet (Rule R25)."""
-        anti_entropy, leader = self.anti_entropy, self.replica.leader
+        anti_entropy = self.anti_entropy
+        leader = self.replica.leader
         if self.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
             return
         while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
@@ -779,7 +792,8 @@ class Service:
         entry = message.entry
         if client.role is _CLIENT:
             self._renew(entry.session, now_s)
-        key, size_bytes = (entry.session, entry.seq), size_of(entry)
+        key = (entry.session, entry.seq)
+        size_bytes = size_of(entry)
         route = self._routes.get(key)
         if route is not None:  # Under way, or parked: a client that asks again is answered too.
             if client not in route:
@@ -821,9 +835,11 @@ class Service:
 
     def _fits(self, size_bytes: int) -> bool:
         """Return whether a large call or result fits into a frame. If so, note its size for the status."""
-        fits, is_stale = size_bytes <= self._max_payload_bytes, self._ticked_at_s - self._largest_at_s > _LARGEST_KEPT_S
+        fits = size_bytes <= self._max_payload_bytes
+        is_stale = self._ticked_at_s - self._largest_at_s > _LARGEST_KEPT_S
         if fits and (is_stale or size_bytes >= self._largest_bytes):
-            self._largest_bytes, self._largest_at_s = size_bytes, self._ticked_at_s
+            self._largest_bytes = size_bytes
+            self._largest_at_s = self._ticked_at_s
         return fits
 
     def _too_large(self, session: int, seq: int, what: str, size_bytes: int) -> Reply:
@@ -833,9 +849,11 @@ class Service:
 
     def _propose(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, **more: Any) -> None:
         """Propose a stamped batch. ``more`` are further fields of it."""
-        stamp_ns, horizon_ns = self.now_ns(now_s), self._horizon_ns
+        stamp_ns = self.now_ns(now_s)
+        horizon_ns = self._horizon_ns
         self._handled_ns = stamp_ns if horizon_ns is None else min(stamp_ns, horizon_ns)
-        applied, raised = self.applied_slot, tuple(self._raised)
+        applied = self.applied_slot
+        raised = tuple(self._raised)
         digests = self.anti_entropy.digests
         has_digests = digests.unchecked and applied >= self.replica.leader.adopted_below
         batch = Batch(
@@ -867,7 +885,8 @@ class Service:
     def _keeps(self, message: KeepAlive, now_s: float) -> bool:
         """Return whether to answer a ``KeepAlive``. Session 0 only asks whether the leader is alive."""
         if (lease := self._leases.get(message.session)) is not None:
-            lease.release, lease.limits = message.release, message.limits
+            lease.release = message.release
+            lease.limits = message.limits
         return message.session == 0 or (self._renew(message.session, now_s) and self._is_connected(now_s))
 
     def _renew(self, session: int, now_s: float) -> bool:
@@ -899,7 +918,8 @@ class Service:
         leadership = (serves, None if leader is None or replica.is_ending else leader.index, has_quorum)
         if leadership == self._leadership:
             return
-        was_leader, self._leadership = self._leadership[0], leadership
+        was_leader = self._leadership[0]
+        self._leadership = leadership
         if serves and not was_leader:
             self._handled_ns = self._stamped_slot = -1
             self._checked_slot = self.applied_slot

@@ -123,7 +123,8 @@ class SnapshotSource:
         self._held = snapshot
         self._number += 1
         self._pulled_at_s = now_s
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         return [(to, self._chunk(snapshot, 0)) for to, pull in waiting.items() if snapshot.slot > pull.above]
 
     def none(self) -> list[tuple[Member, SnapshotChunk]]:
@@ -131,7 +132,8 @@ class SnapshotSource:
 
         The waiting replicas then ask a different replica.
         """
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         return [(to, of_no_use(pull.above)) for to, pull in waiting.items()]
 
     def drop(self) -> None:
@@ -297,7 +299,8 @@ class SnapshotSchedule:
 
     def found(self, slot: int, size_bytes: int) -> None:
         """Record that the disk holds a snapshot of this slot."""
-        self.durable_slot, self._last_bytes = slot, size_bytes
+        self.durable_slot = slot
+        self._last_bytes = size_bytes
 
     def logged(self, slots: int, size_bytes: int) -> None:
         """Record that the log has grown by this many slots, with values of ``size_bytes`` in total."""
@@ -306,7 +309,8 @@ class SnapshotSchedule:
 
     def is_due(self, replica: Replica) -> bool:
         """Return whether this replica should take a snapshot now."""
-        truncation, view = replica.truncation, replica.view
+        truncation = replica.truncation
+        view = replica.view
         if self.is_missing and not self._is_writing:
             return truncation.applied_slot >= self.durable_slot
         if self._is_writing or truncation.applied_slot <= self.durable_slot:
@@ -329,8 +333,11 @@ class SnapshotSchedule:
         is_newer = slot > self.durable_slot or (self.is_missing and slot == self.durable_slot)
         if self._is_writing or not is_newer:
             return False
-        self._is_writing, self.is_missing = True, False
-        self._log_bytes, self._value_bytes, self._age_s = 0, 0, 0.0
+        self._is_writing = True
+        self.is_missing = False
+        self._log_bytes = 0
+        self._value_bytes = 0
+        self._age_s = 0.0
         self.logged(*learner.grown_since(slot))
         return True
 
@@ -478,7 +485,8 @@ class StateKeeping:
         """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
         self.trials.retry()
         if is_late or any(each.source not in (None, self._replica.me) for each in fault_records):
-            self._in_step_from, self._out_of_step_at_s = next_slot, now_s
+            self._in_step_from = next_slot
+            self._out_of_step_at_s = now_s
             self._source.drop()
             self._replica.election.is_barred = True
             if self._replica.is_leader or self._replica.leader.is_scouting:  # Its answers may be wrong.
@@ -502,7 +510,8 @@ class StateKeeping:
 
     def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
         """Restore a snapshot, unless this replica's own state is correct and more recent."""
-        replica, header = self._replica, snapshot_header(snapshot)
+        replica = self._replica
+        header = snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         is_optional = self._only_lags()
         may_replace = self.is_wrong or self._stopped_slot() is not None or is_optional or self._needs_repair()
@@ -538,7 +547,8 @@ class StateKeeping:
         # The record of a fault, or the copy that repairs a difference, normally arrives within an election timeout.
         has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
         is_stopped = self._stopped_slot() is not None and has_waited
-        leader, sources = replica.election.leader, replica.peers
+        leader = replica.election.leader
+        sources = replica.peers
         if not (replica.is_behind or self.is_wrong or is_stopped or self._only_lags()):
             if not self._needs_repair() or now_s < self._repair_at_s:
                 self._sink.stop()
@@ -562,7 +572,8 @@ class StateKeeping:
             self._in_step_from = 0
             self.fault_records.report(FaultRecord((), "", "", source=replica.me))
         elif replica.election.leader is not None:
-            self._out_of_step_at_s, replica.election.is_barred = now_s, True
+            self._out_of_step_at_s = now_s
+            replica.election.is_barred = True
         elif now_s - self._out_of_step_at_s >= _OUT_OF_STEP_ELECTIONS * self._config.election_timeout_s:
             replica.election.is_barred = False
 
@@ -579,7 +590,8 @@ class StateKeeping:
     def _answer(self, source: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
         if self.is_wrong:
             return of_no_use(pull.above)
-        log, truncation = self._replica.learner, self._replica.truncation
+        log = self._replica.learner
+        truncation = self._replica.truncation
         lags = self._replica.is_lagging and not self._replica.is_leader
         next_slot = min(truncation.applied_slot if lags else log.next_slot, truncation.stopped_slot)
         return self._source.pull(source, pull, log.first_slot, next_slot, now_s)

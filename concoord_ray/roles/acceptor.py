@@ -125,7 +125,8 @@ class AcceptorRole(MessageHandler):
                     logger.critical("%s has lost its files, and cannot write them now: %s", self.messenger.me, error)
                 self._storage_fault = str(error).rstrip(".")
             else:
-                self._data, self._storage_fault = storage.replaced_by(copy), ""
+                self._data = storage.replaced_by(copy)
+                self._storage_fault = ""
                 logger.warning("files of %s were removed, and are written again", storage.directory)
 
     async def _let_go(self) -> None:
@@ -194,7 +195,8 @@ class AcceptorRole(MessageHandler):
 
     @override
     def report(self, report: MemberReport) -> MemberReport:
-        core, fault = self._core, self._data.fault if isinstance(self._data, Journal) else self._storage_fault
+        core = self._core
+        fault = self._data.fault if isinstance(self._data, Journal) else self._storage_fault
         return msgspec.structs.replace(report, view=core.view, dropped_below=core.truncated_below, data_fault=fault)
 
 
@@ -332,7 +334,8 @@ def _summary(record: Record) -> str:
 
 def metadata_of(boot: Boot, view: View) -> EnsembleMetadata:
     """Return what is needed to start the ensemble again from disk. ``view`` must be the view of epoch 0."""
-    config, python = msgspec.msgpack.encode(boot.config), sys.version_info.minor
+    config = msgspec.msgpack.encode(boot.config)
+    python = sys.version_info.minor
     identity = boot.name, boot.ensemble, boot.secret
     return EnsembleMetadata(*identity, config, boot.generation, view, boot.replaced, python, boot.is_first)
 

@@ -38,7 +38,11 @@ from concoord_ray.roles.metric_definitions import ARCHIVE_FAILING, ARCHIVE_LAG, 
 _PRUNE_INTERVAL_S = 3600.0
 #: A fenced run tries so often to save its state in the bucket, at this interval, before it also tries its disk.
 _FENCED_ATTEMPTS, _FENCED_RETRY_S = 3, 1.0
-_LOG, _SNAPSHOT, _CHECK, _PRUNING, _TIDYING = "log", "snapshot", "check", "pruning", "tidying"
+_LOG = "log"
+_SNAPSHOT = "snapshot"
+_CHECK = "check"
+_PRUNING = "pruning"
+_TIDYING = "tidying"
 _SAVING = "saving of the last state"
 _REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
 
@@ -92,7 +96,8 @@ class Archiver:
         #: For a fenced run: where it has saved its last state, and where it does so if the bucket refuses. Without
         #: ``storage=`` that is the folder of Ray's session, because the members' own folder is deleted with them.
         self._saved_to = ""
-        self._host, self._refuge = process.host, Path(boot.config.storage or Path(process.temp_dir).parent)
+        self._host = process.host
+        self._refuge = Path(boot.config.storage or Path(process.temp_dir).parent)
         #: The newest ``ArchiveReport.last_manifest`` of any leader.
         self._reported_manifest = b""
         #: When the archive was last known to lack nothing.
@@ -103,7 +108,8 @@ class Archiver:
 
     def tick(self, now_s: float) -> None:
         """Begin the requests that are due."""
-        replica, writer = self._service.replica, self.writer
+        replica = self._service.replica
+        writer = self.writer
         writer.has_stopped |= replica.is_ending and not writer.is_over
         if not (replica.is_leader or writer.is_over):
             writer.follow(replica.truncation.applied_slot)
@@ -188,11 +194,13 @@ class Archiver:
 
         ``written`` is the manifest that the request tried to append, or None if the request only read.
         """
-        writer, now_s = self.writer, time.monotonic()
+        writer = self.writer
+        now_s = time.monotonic()
         if isinstance(result, Exception):
             writer.failed(now_s)
             return
-        before, self._reported_manifest = writer.last, msgspec.msgpack.encode(replace(result.manifest, members=()))
+        before = writer.last
+        self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
         writer.found(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
         if not self._service.state.trials.failure:  # There is no release without a snapshot.
             self._service.progress_at_s = writer.progress_at_s
@@ -217,7 +225,8 @@ class Archiver:
 
     async def _check(self, manifest: Manifest) -> None:
         result = await self._request(_CHECK, self._chain.missing, manifest)
-        was_whole, now_s = self.writer.is_whole, time.monotonic()
+        was_whole = self.writer.is_whole
+        now_s = time.monotonic()
         self.writer.checked(manifest, None if isinstance(result, Exception) else result.values(), now_s)
         if was_whole and not (self.writer.is_whole or self.writer.is_over):
             self._log(f"{self._chain.bucket.url_of(next(iter(result)))} has been deleted; {_REPAIR}")
@@ -237,7 +246,8 @@ class Archiver:
 
     async def _save(self, snapshot: Snapshot) -> None:
         """Save the last state of a fenced run (Rule A10). This never gives up: the members have the only copy."""
-        boot, data = self._messenger.boot, snapshot.data
+        boot = self._messenger.boot
+        data = snapshot.data
         named = SnapshotRef(0, snapshot.slot, boot.run_id, len(data), time.time_ns())
         path = self._refuge / f"fenced-{boot.name}-{fenced_name(named)}"
 
@@ -260,7 +270,8 @@ class Archiver:
         self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
 
     def _update_report(self, now_s: float) -> None:
-        replica, writer = self._service.replica, self.writer
+        replica = self._service.replica
+        writer = self.writer
         if not writer.is_behind(replica):
             self._complete_at_s = now_s
         elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:

@@ -41,7 +41,8 @@ def limit_warnings(reports: Collection[MemberReport], config: Config) -> tuple[s
     """Return a warning for each limit that is near, and for each node whose certificate ends soon."""
     found = []
     for name, remedy in _REMEDIES.items():
-        share, limit = max((each.limits.get(name, 0) for each in reports), default=0), getattr(config, name)
+        share = max((each.limits.get(name, 0) for each in reports), default=0)
+        limit = getattr(config, name)
         if share >= _LIMIT_SHARE:
             text = f"{share:.0%} of {name}={limit} is in use, and calls fail at that limit."
             raising = f", or raise it with concoord.restart({name}={2 * limit})"

@@ -57,7 +57,8 @@ class StoredLog:
             if decided.slot < self._next_slot:
                 continue
             if decided.slot > self._next_slot or self._waiting_bytes > self._most_bytes:  # A gap, or a slow disk.
-                self._waiting, self._waiting_bytes = [], 0
+                self._waiting = []
+                self._waiting_bytes = 0
                 self._schedule.want(decided.slot)
             self._waiting.append(decided)
             self._waiting_bytes += len(decided.value)
@@ -71,7 +72,9 @@ class StoredLog:
         """Write the queued slots, and make the directory again if it was removed. Raises ``StorageFailed``."""
         self._written_at_s = now_s
         async with self._lock:
-            waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+            waiting = self._waiting
+            self._waiting = []
+            self._waiting_bytes = 0
             first_slot = self._next_slot - len(waiting)
             if must_sync := must_sync or now_s - self._synced_at_s >= _SYNC_INTERVAL_S:
                 self._synced_at_s = now_s
@@ -91,7 +94,8 @@ class StoredLog:
             size_bytes += len(decided.value)
             if size_bytes >= _SEGMENT_BYTES or decided is waiting[-1]:
                 self._files.append(Segment(self._ensemble, decided.slot + 1 - len(values), tuple(values)))
-                values, size_bytes = [], 0
+                values = []
+                size_bytes = 0
         if durable_slot != self._dropped_at_slot:
             self._dropped_at_slot = durable_slot
             self._files.drop_below(self._snapshots.oldest_slot)
@@ -113,5 +117,6 @@ class StoredLog:
             self.fault = f"{directory} was removed, and cannot be made again: {error}".rstrip(".")
             return False
         logger.warning("files of %s were removed; they are written again", directory)
-        self._files, self.fault = LogFiles(directory), ""
+        self._files = LogFiles(directory)
+        self.fault = ""
         return True

@@ -281,7 +281,8 @@ class Messenger(PeerHandler):
         """Return this member's current report."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        node_id, pid = self._process.node_id, self._process.pid
+        node_id = self._process.node_id
+        pid = self._process.pid
         report = MemberReport(self.me, self._address, node_id, pid, release=RELEASE, unreached=self.peers.unreached())
         return self._handler.report(replace(report, limits=self.peers.limits, certificates=self.peers.certificates))
 
@@ -442,7 +443,8 @@ class Messenger(PeerHandler):
 
     def _adopt(self, boot: Boot) -> None:
         """Take over the parameters of another run. Connections that depend on those that differ are made anew."""
-        before, self.boot = self.boot, boot
+        before = self.boot
+        self.boot = boot
         if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
             self.peers.renew(boot.secret, boot.config.max_frame_bytes)
             self._forget_members(keeps_gateways=before.secret == boot.secret)
@@ -459,7 +461,8 @@ class Messenger(PeerHandler):
         self._ticker = asyncio.get_running_loop().call_later(delay_s, self.fail_stop.step, self._tick)
 
     def _tick(self, has_received: bool = False) -> None:
-        interval_s, now_s = self._tick_interval_s, time.monotonic()
+        interval_s = self._tick_interval_s
+        now_s = time.monotonic()
         assert interval_s is not None
         if self.was_away(now_s) and not has_received:  # Read the sockets before anyone is suspected of silence.
             self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, self._tick, True)
@@ -556,7 +559,8 @@ class _PeerQueue:
 
     def update(self, now_s: float, patience_s: float) -> None:
         """Record which messages have left this process. Forget messages that left at least ``patience_s`` ago."""
-        waiting, left = self._waiting, self._left
+        waiting = self._waiting
+        left = self._left
         while waiting and ((end := waiting[0].end) is None or end.has_passed):
             waiting[0].left_at_s = now_s
             left.append(waiting.popleft())
@@ -587,7 +591,8 @@ class PeerSender:
 
     def send(self, sends: Sequence[Send], now_s: float) -> None:
         """Send messages. Skip a large one if its receiver's send queue is full, or a copy is already on its way."""
-        peers, is_alone = self._peers, len(sends) == 1
+        peers = self._peers
+        is_alone = len(sends) == 1
         for send in sends:
             message = send.message
             if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:

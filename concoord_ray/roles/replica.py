@@ -81,7 +81,8 @@ class ReplicaRole(MessageHandler):
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
-        self._config, self._process = boot.config, process
+        self._config = boot.config
+        self._process = process
         self._discovery = discovery
         self._monitor = ReplicaMonitor(boot, is_restarted=process.is_restarted)
         self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
@@ -176,7 +177,8 @@ class ReplicaRole(MessageHandler):
                 f"the recovered state. Call concoord.recover({self.messenger.boot.name!r}) again."
             )
         assert self._supervisor is not None
-        self._seed, self._loaded = snapshot, None
+        self._seed = snapshot
+        self._loaded = None
         self._has_loaded.clear()
         self._supervisor.restore(ChunkedBytes.of(snapshot))
         await self._snapshot_store.begin_with(snapshot)
@@ -210,7 +212,8 @@ class ReplicaRole(MessageHandler):
 
         The replica first waits until these slots are compared with the leader's, and repaired if they differ.
         """
-        service, store = self._service, self._snapshot_store
+        service = self._service
+        store = self._snapshot_store
         if service is None or self._supervisor is None:
             return
         until_s = time.monotonic() + _CATCH_UP_S
@@ -240,7 +243,8 @@ class ReplicaRole(MessageHandler):
         Without an archive this only sends the clients to ``successor``, so call ``stop_serving`` first.
         """
         if self._archiver is not None:
-            self._archiver.writer.is_asked_to_end, self._archiver.writer.hands_over_to = True, successor
+            self._archiver.writer.is_asked_to_end = True
+            self._archiver.writer.hands_over_to = successor
             self.messenger.fail_stop.step(self._wake)
         elif self._is_ending:
             send_to_successor(self.messenger, successor, self.messenger.peers.members())
@@ -335,8 +339,10 @@ class ReplicaRole(MessageHandler):
     @override
     def tick(self, now_s: float) -> None:
         self._watch()
-        was_resting, self._is_resting = self._is_resting, False
-        service, supervisor = self._service, self._supervisor
+        was_resting = self._is_resting
+        self._is_resting = False
+        service = self._service
+        supervisor = self._supervisor
         if service is None or supervisor is None:
             if supervisor is not None and self._seed is not None:
                 supervisor.tick(now_s)  # Loading the seed may hang.
@@ -381,7 +387,8 @@ class ReplicaRole(MessageHandler):
         """Tick at the usual interval again, if this replica is resting."""
         if self._is_resting and self._supervisor is not None:
             now_s = time.monotonic()
-            self._is_resting, self._awake_until_s = False, now_s + _AWAKE_S
+            self._is_resting = False
+            self._awake_until_s = now_s + _AWAKE_S
             self._supervisor.tick(now_s)  # Or the next tick would count the rest as time of the method that runs then.
             self.messenger.tick_in(TICK_INTERVAL_S / 2)
 
@@ -432,10 +439,8 @@ class ReplicaRole(MessageHandler):
         part in consensus.
         """
         messenger = self.messenger
-        acceptors, replicas = (
-            messenger.directory.members_of(Role.ACCEPTOR),
-            messenger.directory.members_of(Role.REPLICA),
-        )
+        acceptors = messenger.directory.members_of(Role.ACCEPTOR)
+        replicas = messenger.directory.members_of(Role.REPLICA)
         listed = replicas.pop(messenger.me.index, messenger.me)
         messenger.aim(Role.ACCEPTOR, (*view.acceptors, *acceptors.values()))
         messenger.aim(Role.REPLICA, replicas.values())
@@ -450,7 +455,8 @@ class ReplicaRole(MessageHandler):
         It must not become leader again, because without ticks it could not step down. Nor can it become leader, because
         only ticks start and advance an election.
         """
-        was_displaced, self._is_displaced = self._is_displaced, listed != self.messenger.me
+        was_displaced = self._is_displaced
+        self._is_displaced = listed != self.messenger.me
         if self._is_displaced and not was_displaced:
             logger.warning("%s stands aside: %s has replaced it", self.messenger.me, listed)
             now_s = time.monotonic()
@@ -459,7 +465,8 @@ class ReplicaRole(MessageHandler):
 
     def _perform(self) -> None:
         """Carry out what the core has asked for since the last time, in order. This runs for every message."""
-        service, supervisor = self._service, self._supervisor
+        service = self._service
+        supervisor = self._supervisor
         if service is None or supervisor is None:
             return
         if self._is_resting and not service.is_at_rest(time.monotonic()):
@@ -477,13 +484,15 @@ class ReplicaRole(MessageHandler):
         if self._held or replica.learner.next_slot < replica.leader.adopted_below:
             decisions = self._hold(decisions, replica)
         if decisions or service.readings.ready:
-            reads, service.readings.ready = service.readings.ready, []
+            reads = service.readings.ready
+            service.readings.ready = []
             supervisor.execute(decisions, reads)
             self._snapshot_store.logged(decisions)
         if self._anti_entropy.copies.released:
             service.answer_released()
         if service.to_clients and not self._is_ending:
-            messages, service.to_clients = service.to_clients, []
+            messages = service.to_clients
+            service.to_clients = []
             self._monitor.sent(messages)
             self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
             self._coalescer.flush()
@@ -502,7 +511,8 @@ class ReplicaRole(MessageHandler):
         self._held += decisions
         if replica.is_leader and replica.learner.next_slot < replica.leader.adopted_below:
             return ()
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         return held
 
     def _replace_state(self, service: Service, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
@@ -564,14 +574,17 @@ class ReplicaRole(MessageHandler):
 
     def _take_snapshot(self) -> None:
         """Take a snapshot if one is needed, or if it is time to test that one can be taken."""
-        service, supervisor = self._service, self._supervisor
+        service = self._service
+        supervisor = self._supervisor
         if service is None or supervisor is None:
             return
         service.replica.truncation.durable_slot = self._snapshot_store.durable_slot(service.replica)
         if self._is_taking_snapshot:
             return
         if (is_needed := self._needs_snapshot(service)) or service.state.wants_trial or supervisor.wants_snapshot:
-            self._is_taking_snapshot, self._is_trial, self._checked_slot = True, not is_needed, service.checked_slot
+            self._is_taking_snapshot = True
+            self._is_trial = not is_needed
+            self._checked_slot = service.checked_slot
             supervisor.take_snapshot(self._snapshot_taken)
 
     def _crowded(self, client: Member) -> None:
@@ -608,7 +621,8 @@ class ReplicaRole(MessageHandler):
             self._snapshot_failed(str(taken), ())
         elif taken.faults and taken.slot >= self._fault_record_slot:  # Otherwise the next attempt may succeed at once.
             self._snapshot_failed(str(taken.faults[0]), taken.faults)
-        waiting, self._snapshot_requests = self._snapshot_requests, []
+        waiting = self._snapshot_requests
+        self._snapshot_requests = []
         for slot, asked in waiting:
             if asked.done():
                 continue
@@ -629,7 +643,8 @@ class ReplicaRole(MessageHandler):
 
     def _snapshot_failed(self, failure: str, faults: Sequence[FaultRecord]) -> None:
         """Handle a failed snapshot, and write a warning unless the last snapshot failed in the same way."""
-        service, now_s = self._service, time.monotonic()
+        service = self._service
+        now_s = time.monotonic()
         if service is None:
             return
         if failure != service.state.trials.failure:
@@ -656,7 +671,8 @@ class ReplicaRole(MessageHandler):
                 self._archiver.writer.flushed_slot = applied.flushed_slot
             if applied.fault_records:
                 self.archive_snapshot(applied.next_slot)
-                self._snapshot_not_before_s, self._fault_record_slot = 0.0, applied.next_slot
+                self._snapshot_not_before_s = 0.0
+                self._fault_record_slot = applied.next_slot
                 self._snapshot_store.schedule.want(applied.next_slot)
         for reply in reads:
             service.answer(reply)
@@ -862,7 +878,8 @@ class Replies:
 
     def send(self, messages: list[ToClient]) -> None:
         """Send messages to clients. Each client gets its messages in order, except that urgent ones go first."""
-        peers, is_alone = self._peers, len(messages) == 1
+        peers = self._peers
+        is_alone = len(messages) == 1
         for to, message in messages:
             if type(message) in URGENT:
                 peers.send(to, encode(message), urgent=True)

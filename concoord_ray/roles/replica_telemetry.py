@@ -98,7 +98,8 @@ class ReplicaMonitor:
         if logger.isEnabledFor(logging.DEBUG):
             _log_slots(service.replica, service.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
-        is_stamped, self._time_ns = applied.time_ns > self._time_ns, applied.time_ns
+        is_stamped = applied.time_ns > self._time_ns
+        self._time_ns = applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
         is_own = self._leads and applied.next_slot > service.replica.leader.adopted_below
         if applied.audited:
@@ -136,7 +137,8 @@ class ReplicaMonitor:
             text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
             self._jumps = (*self._jumps, (now_s, text))[-_NOTED_JUMPS:]
             log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
-        self._offset_ns, self._has_kept_time = offset_ns, True
+        self._offset_ns = offset_ns
+        self._has_kept_time = True
 
     def sampled(self, slow_log: SlowLog) -> None:
         """Count the executor's busy time since the last call, and log the methods that were found to be slow."""
@@ -215,7 +217,8 @@ class ReplicaMonitor:
 
     def _log_audit(self, line: str) -> None:
         if (hour := self._time_ns // _HOUR_NS) != self._audit_hour:
-            self._audit_hour, self._audits = hour, Counter()
+            self._audit_hour = hour
+            self._audits = Counter()
         source = line.partition(" ")[0], line.rpartition(", by ")[2].rpartition(", on ")[0]
         self._audits[source] += 1
         if self._audits[source] == _AUDIT_WARNINGS:

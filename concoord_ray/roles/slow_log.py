@@ -133,8 +133,10 @@ class SlowLog:
         )
 
     def _add_slow(self, at: Position, duration_s: float) -> None:
-        period, method = self._periods[-1], _name_of(at)
-        self.in_the_way, self._since_slow_s = method, 0.0
+        period = self._periods[-1]
+        method = _name_of(at)
+        self.in_the_way = method
+        self._since_slow_s = 0.0
         period.slow_s[method] += duration_s - self._counted_s
         period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
         self._counted_s = duration_s

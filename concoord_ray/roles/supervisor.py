@@ -119,9 +119,11 @@ class _Watchdog:
 
     def must_stop(self, process: ExecutorProcess, passed_s: float, *, limits_memory: bool = True) -> bool:
         """Return whether a busy process has made no progress within the timeout, or takes too much memory."""
-        before, at = self.position, process.position()
+        before = self.position
+        at = process.position()
         is_same = before is not None and before.step == at.step
-        self.position, self.running_s = at, self.running_s + passed_s if is_same else 0.0
+        self.position = at
+        self.running_s = self.running_s + passed_s if is_same else 0.0
         self._was_collecting = at.is_collecting and (self._was_collecting or self.running_s < self._timeout_s / 2)
         self._is_hung = self.running_s > (self._timeout_s if at.object_id else max(self._timeout_s, _OWN_TIMEOUT_S))
         if limits_memory and at.object_id and (use := process.memory_use()) is not None:
@@ -133,7 +135,10 @@ class _Watchdog:
 
     def reset(self) -> None:
         """Stop watching, since the process is idle or gone."""
-        self.position, self.running_s, self._is_hung, self._excess = None, 0.0, False, ""
+        self.position = None
+        self.running_s = 0.0
+        self._is_hung = False
+        self._excess = ""
 
     def blame(self, process: ExecutorProcess, *, may_collect: bool = False) -> FaultRecord | None:
         """Return the fault of the user code in a process that has died or must stop, or None to retry its work.
@@ -145,7 +150,8 @@ class _Watchdog:
         ``may_collect`` says that the garbage collector may start by itself. A death or hang in the collector is then
         not blamed on the running method, because the garbage may belong to any object.
         """
-        is_hung, excess = self._is_hung, self._excess
+        is_hung = self._is_hung
+        excess = self._excess
         at = self.position if excess and self.position else process.position()
         self.reset()
         is_collecting = not excess and (self._was_collecting if is_hung else at.is_collecting)
@@ -153,7 +159,8 @@ class _Watchdog:
             return None
         if is_hung:
             return at.fault(f"did not return within method_timeout_s={self._timeout_s:g}")
-        is_repeated, self._last_death = self._last_death == (at.slot, at.object_id), (at.slot, at.object_id)
+        is_repeated = self._last_death == (at.slot, at.object_id)
+        self._last_death = (at.slot, at.object_id)
         return at.fault(excess or process.cause_of_death()) if is_repeated else None
 
     def forgive(self) -> None:
@@ -179,14 +186,17 @@ class _Snapshots:
 
     def begin(self, process: ExecutorProcess, last_copy: bytes | None, *, is_fork: bool = True) -> None:
         """Ask ``process`` to take the snapshot. ``last_copy`` is None if its state is committed."""
-        self.process, self._is_fork, self._is_committed = process, is_fork, last_copy is None
+        self.process = process
+        self._is_fork = is_fork
+        self._is_committed = last_copy is None
         self.watchdog.reset()
         process.send(Save(self._faults, self._earlier, is_fork, last_copy))
 
     @property
     def is_stuck(self) -> bool:
         """Whether a fork waits for something in the middle of pickling."""
-        at, is_still = self.watchdog.position, self._is_fork and self.watchdog.running_s > _STUCK_S
+        at = self.watchdog.position
+        is_still = self._is_fork and self.watchdog.running_s > _STUCK_S
         return bool(is_still and at and at.object_id and self.process and self.process.is_asleep())
 
     def receive(self, process: ExecutorProcess, response: ExecutorResponse | None) -> Snapshot | None:
@@ -197,7 +207,8 @@ class _Snapshots:
             for text in response.warnings:
                 if text not in self.warnings:
                     logger.warning(text)
-            self._earlier, self.warnings = response.omitted, response.warnings
+            self._earlier = response.omitted
+            self.warnings = response.warnings
             self.watchdog.forgive()
             self.end(snapshot := Snapshot(response.slot, self._data, response.faults, self._is_committed))
             return snapshot
@@ -212,7 +223,9 @@ class _Snapshots:
 
     def end(self, result: Snapshot | SnapshotFailed) -> None:
         """End the forked process, and pass the snapshot or the error to the ``taken`` callback."""
-        taken, self.taken, self._faults = self.taken, None, []
+        taken = self.taken
+        self.taken = None
+        self._faults = []
         self.abandon()
         if taken is not None:
             taken(result)
@@ -340,7 +353,9 @@ class Supervisor:
         """Replace the state by a snapshot. The next decision passed to ``execute`` must be for the snapshot's slot."""
         is_used = self._pending is not None or self._standby is not None or self._next_slot > 0
         self._standby_slot = self._next_slot = self._reported_slot = header(snapshot).next_slot
-        self._log, self._fault_records, self.fault = [], [], None
+        self._log = []
+        self._fault_records = []
+        self.fault = None
         self._is_overruled = False
         self._anti_entropy.restored()
         self._restoring, self._skip, self._base, self.sizes = snapshot, [], snapshot, header(snapshot).sizes
@@ -351,7 +366,8 @@ class Supervisor:
 
     def take_snapshot(self, taken: Taken) -> None:
         """Take a snapshot that covers at least the slots passed to ``done`` so far, and call ``taken`` with it."""
-        self._snapshots.taken, self.wants_snapshot = taken, False
+        self._snapshots.taken = taken
+        self.wants_snapshot = False
         self._advance()
 
     def drop_reads(self) -> None:
@@ -366,7 +382,8 @@ class Supervisor:
 
         Restoring a snapshot may take any amount of memory: the size of the state is no method's fault.
         """
-        passed_s, self._ticked_at_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S), now_s
+        passed_s = min(now_s - self._ticked_at_s, _LONGEST_TICK_S)
+        self._ticked_at_s = now_s
         watchdog = self._watchdog
         if self._pending is None or self._pending is self._snapshots:
             watchdog.reset()
@@ -459,7 +476,8 @@ class Supervisor:
         """Handle a failed fork: keep the old standby, and fail any pending snapshot. Both are tried again later."""
         text = f"The executor cannot fork: {reason}."
         logger.warning(text)
-        self._needs_standby, self._ahead_s = False, 0.0
+        self._needs_standby = False
+        self._ahead_s = 0.0
         self._snapshots.end(SnapshotFailed(text))
 
     def _may_save(self) -> bool:
@@ -491,7 +509,8 @@ class Supervisor:
 
     def _last_committed_copy(self) -> bytes | None:
         """Return ``Save.last_copy`` for a snapshot that begins now."""
-        own, self._uncommitted_s = self._copies.first_own, 0.0
+        own = self._copies.first_own
+        self._uncommitted_s = 0.0
         return None if self._is_committed() else self._copies.last if own is None else own.previous
 
     def _commit_copies(self) -> None:
@@ -505,7 +524,8 @@ class Supervisor:
         own, decided = lost
         is_last = own.slot + 1 == self._next_slot and type(self._pending) is not Execute
         if is_last and decided and _outline(decided) == _outline(own):
-            self._copies.last, self._is_overruled = own.previous, True
+            self._copies.last = own.previous
+            self._is_overruled = True
         else:
             self._snapshots.abandon()
             self._roll_back()
@@ -514,7 +534,8 @@ class Supervisor:
     # Jobs.
 
     def _next_job(self) -> Execute | None:
-        first, end = self._next_slot - self._standby_slot, len(self._log)
+        first = self._next_slot - self._standby_slot
+        end = len(self._log)
         if self._next_slot < self._reported_slot:
             end = self._reported_slot - self._standby_slot
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
@@ -532,7 +553,8 @@ class Supervisor:
                 end = min(end, own.slot + 1 - self._standby_slot)
         elif self._is_overruled and self._has_to_fork():
             end = first  # The job only takes the leader's copy, since the next slot may make another copy.
-        values, size_bytes = [], 0
+        values = []
+        size_bytes = 0
         for value in self._log[first : min(end, first + _JOB_SLOTS)]:
             values.append(value)
             size_bytes += len(value)
@@ -560,7 +582,8 @@ class Supervisor:
                 if snapshot is None:
                     self._roll_back()
         elif process is self._standby:
-            self._standby, self._needs_standby = None, True
+            self._standby = None
+            self._needs_standby = True
         elif type(response) is Forked:
             self._forked(response)
         elif type(response) is RequestFailed:
@@ -570,7 +593,8 @@ class Supervisor:
         self._advance()
 
     def _executed(self, response: Executed) -> None:
-        applied, is_replay = response.applied, self._next_slot < self._reported_slot
+        applied = response.applied
+        is_replay = self._next_slot < self._reported_slot
         if applied is not None and applied.raised and (fault := self._unexpected(applied)):
             self._failed(fault)
             return
@@ -578,14 +602,17 @@ class Supervisor:
         if response.names is not None:
             self.slow_log.learn_names(*response.names)
         if applied is not None:
-            self._next_slot, self._is_overruled = applied.next_slot, False
+            self._next_slot = applied.next_slot
+            self._is_overruled = False
             self._copies.executed(applied)
             if applied.differences or self._anti_entropy.differences:
                 self._note_differences(applied.differences)
             if not is_replay:
                 self._reported_slot = applied.next_slot
         if self._deaths and (response.replies or not is_replay):
-            self._deaths, self._needs_standby, self._keeps_garbage = 0, True, False
+            self._deaths = 0
+            self._needs_standby = True
+            self._keeps_garbage = False
             self._watchdog.forgive()
         replies: list[Reply | Reading] = []
         if response.replies:
@@ -607,14 +634,17 @@ class Supervisor:
             self._anti_entropy.differences = found
 
     def _forked(self, response: Forked) -> None:
-        copy, self._pending, self.is_starting = self._pending, None, False
+        copy = self._pending
+        self._pending = None
+        self.is_starting = False
         assert isinstance(copy, ExecutorProcess)
         self.usage, self.used_bytes = response.usage, use.used_bytes if (use := self.memory_use()) else 0
         if not response.pid or not copy.is_open:
             copy.kill()
             self._fork_failed("its node is short of memory or of processes")
             return
-        copy.pid, self._lacks_threads = response.pid, response.has_threads
+        copy.pid = response.pid
+        self._lacks_threads = response.has_threads
         if not self._is_forking_standby:
             self._wants_base = self._lacks_threads and self._is_committed()
             self._snapshots.begin(copy, self._last_committed_copy())
@@ -637,7 +667,10 @@ class Supervisor:
         self._copies.chain.drop_below(slot)
         self._standby_copy = self._copies.last
         self.wants_snapshot = False
-        self._standby_slot, self._standby, self._base, self._skip = slot, standby, base, []
+        self._standby_slot = slot
+        self._standby = standby
+        self._base = base
+        self._skip = []
 
     # Faults.
 
@@ -660,7 +693,8 @@ class Supervisor:
         fault = self._watchdog.blame(self._executor, may_collect=not self._keeps_garbage)
         self._keeps_garbage |= self._executor.position().is_collecting
         if fault is not None:
-            self._deaths, self._warn_at_s = 1, None
+            self._deaths = 1
+            self._warn_at_s = None
             self._failed(fault)
         elif self._deaths >= _UNEXPLAINED_DEATHS:
             raise RuntimeError(f"the executor process has died {self._deaths} times in a row, outside of user code")
@@ -705,15 +739,20 @@ class Supervisor:
         """Replace the executor by its standby. If there is none, start a new process from the base, or from slot 0."""
         if self._standby is not None:
             self._kill_executor()
-            self._executor, self._standby, self._needs_standby, self._pending = self._standby, None, True, None
+            self._executor = self._standby
+            self._standby = None
+            self._needs_standby = True
+            self._pending = None
         elif self._base is not None or self._standby_slot == 0:
             self._restoring = self._base
             self.close()
             self._spawn()
         else:
             raise RuntimeError("the executor process and its standby have both died")
-        self._next_slot, self._wants_base = self._standby_slot, False
-        self._copies.next_slot, self._copies.last = self._standby_slot, self._standby_copy
+        self._next_slot = self._standby_slot
+        self._wants_base = False
+        self._copies.next_slot = self._standby_slot
+        self._copies.last = self._standby_copy
         self._is_overruled = False
         self._anti_entropy.differences = ()
 

@@ -163,7 +163,8 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
     joined: list[tuple[_To, ServiceMessage]] = []
     limit_bytes = min(_BURST_BYTES, config.max_payload_bytes - _MESSAGE_BYTES)
     burst: list[Request | Read | Reply] = []
-    receiver, room_bytes = None, 0
+    receiver = None
+    room_bytes = 0
     for to, message in messages:
         if type(message) is Reply:
             size_bytes = _MESSAGE_BYTES + len(message.payload) + len(message.output)
@@ -176,7 +177,9 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
         room_bytes -= size_bytes
         if room_bytes < 0 or to != receiver:
             joined.append((to, message))
-            burst, receiver, room_bytes = [], to, limit_bytes - size_bytes
+            burst = []
+            receiver = to
+            room_bytes = limit_bytes - size_bytes
         elif len(burst) == 1:
             joined[-1] = to, Burst(burst)
         burst.append(message)

@@ -109,7 +109,8 @@ class CallContext:
 
         So the method's values do not depend on what was drawn before it, which may differ between replicas.
         """
-        self.stage, self.draws = stage, None
+        self.stage = stage
+        self.draws = None
         self.effects.on_user_code(self)
 
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:

@@ -28,9 +28,11 @@ def inspect(primitive: Primitive, awaiting_loss: Iterable[Waiter] = ()) -> Inspe
 
 def holder_report(held: Held) -> Holder:
     """Return the report on one holder."""
-    owner, effects = held.owner, current().effects
+    owner = held.owner
+    effects = current().effects
     for_s = (effects.time_ns - held.since_ns) / 1e9
-    process, site = effects.describe(owner.session), owner.site or _UNKNOWN
+    process = effects.describe(owner.session)
+    site = owner.site or _UNKNOWN
     label = shortened(owner.label)
     return Holder(
         process, owner.session, owner.name, for_s, held.token, held.depth, label, *_where(site), site.in_block
@@ -39,9 +41,11 @@ def holder_report(held: Held) -> Holder:
 
 def waiter_report(waiter: Waiter) -> Waiting:
     """Return the report on one waiting call."""
-    owner, effects = waiter.owner, current().effects
+    owner = waiter.owner
+    effects = current().effects
     for_s = (effects.time_ns - waiter.parked_at_ns) / 1e9
-    process, site = effects.describe(waiter.session), owner.site or _UNKNOWN
+    process = effects.describe(waiter.session)
+    site = owner.site or _UNKNOWN
     label = shortened(owner.label) or waiter.primitive._label_of(waiter)
     how = site.is_blocked, waiter.has_timeout
     return Waiting(process, waiter.session, owner.name, for_s, label, waiter.method, *_where(site), *how)

@@ -22,7 +22,8 @@ def memo_keeping(values: Iterable[object]) -> dict[int, Any]:
 
 def type_name(kind: type) -> str:
     """Return "module.QualifiedName" of a class, without running its metaclass's code. Builtins have no module part."""
-    module, name = vars(type)["__module__"].__get__(kind), vars(type)["__qualname__"].__get__(kind)
+    module = vars(type)["__module__"].__get__(kind)
+    name = vars(type)["__qualname__"].__get__(kind)
     return name if module == "builtins" else f"{module if isinstance(module, str) else '?'}.{name}"
 
 
@@ -47,7 +48,8 @@ if sys.version_info >= (3, 14):
             return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
 
 else:
-    annotations_of, read_signature = inspect.get_annotations, inspect.signature
+    annotations_of = inspect.get_annotations
+    read_signature = inspect.signature
 
 
 def text_of(error: BaseException) -> str:

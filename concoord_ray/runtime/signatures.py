@@ -64,7 +64,8 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     def updated(old: dict[str, _T], new: dict[str, _T]) -> dict[str, _T]:
         return {**old, **{name: new[name] for name in inherited if name in new}}
 
-    waits, in_caller = updated(about.waits, declared.waits), updated(about.in_caller, declared.in_caller)
+    waits = updated(about.waits, declared.waits)
+    in_caller = updated(about.in_caller, declared.in_caller)
     stores = declared.stores if stored_shapes(cls) else {}
     # The bits of ``allow_out_of_order_execution`` belong to the object, and are the same on all its methods.
     order = next(iter(methods.values()), 0) & int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER)
@@ -134,7 +135,8 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
 
 def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[StoredParameter, ...]]:
     """Return, by method name, the parameters that the class has declared by ``@stores``."""
-    found, shapes = {}, stored_shapes(cls)
+    found = {}
+    shapes = stored_shapes(cls)
     for name in methods if shapes else ():
         signature = callers_signature(cls, name)
         found[name] = tuple(

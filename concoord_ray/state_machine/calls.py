@@ -222,7 +222,8 @@ class Calls(TableEffects):
         if answer.outcome is Outcome.RAISED and not self.state.is_known_to_differ(object_id):
             error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
             cause = f"{RAISES_IN_REPLAY}: {error}"
-            slot, entry = self.state.next_slot, self.marker.entry
+            slot = self.state.next_slot
+            entry = self.marker.entry
             self.applied.raised.append(
                 FaultRecord((object_id,), method, cause, slot, entry, kind, is_missing_code=True)
             )
@@ -267,7 +268,8 @@ class Calls(TableEffects):
         Result sizes differ between replicas, so calls are refused only once the leader has put this list into
         ``Batch.crowded``.
         """
-        config, sessions = self._config, self.state.sessions
+        config = self._config
+        sessions = self.state.sessions
         limit = config.max_unacknowledged_bytes
         if self.state.kept_bytes >= config.max_kept_bytes:  # Refuse sessions that use over half of an equal share.
             limit = min(limit, config.max_kept_bytes // (2 * len(sessions)))
@@ -280,7 +282,9 @@ class Calls(TableEffects):
         Replicas may decide differently, since their pickles of one result can differ in size. That does no harm: every
         replica has executed the call, and the state does not depend on answers.
         """
-        config, size, kept_bytes = self._config, len(answer.payload), self.state.kept_bytes
+        config = self._config
+        size = len(answer.payload)
+        kept_bytes = self.state.kept_bytes
         if size > config.max_payload_bytes:
             text = (
                 f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
@@ -330,7 +334,8 @@ class Calls(TableEffects):
         if session is not None and session.last_slot <= command.seen_slot:
             if not (session.parked or self.state.has_grants(session)):
                 self.state.ended_sessions.idle[session.id] = None
-            has_died, holds = command.seen_slot == NO_SLOT_AFTER, sum(map(len, session.holdings.values()))
+            has_died = command.seen_slot == NO_SLOT_AFTER
+            holds = sum(map(len, session.holdings.values()))
             self.applied.expired.append(Expiry(session.id, session.description, has_died, holds, len(session.parked)))
             self.end_session(session)
         if entry.seq:
@@ -541,7 +546,8 @@ class Calls(TableEffects):
         ``growth`` has, by object id, the number of timers that alarms have set in this slot, minus the number of alarms
         that have rung.
         """
-        object_id, before = object_id_of(alarm), self.state.timers.n_set
+        object_id = object_id_of(alarm)
+        before = self.state.timers.n_set
         if type(alarm.primitive) is Timer:
             record = self.state.objects.record(object_id)
             if record is not None and record.suspension is not None:
@@ -565,7 +571,8 @@ class Calls(TableEffects):
 
     def tick(self, object_id: int, by_ns: int = TICK_NS) -> None:
         """Move on the clocks that the code of an object's group reads, around code that has no entry of its own."""
-        leads, first = self.state.group_leads_ns, self._first_of_group(object_id)
+        leads = self.state.group_leads_ns
+        first = self._first_of_group(object_id)
         leads[first] = leads.get(first, 0) + by_ns
 
     def _first_of_group(self, object_id: int) -> int:
@@ -576,7 +583,8 @@ class Calls(TableEffects):
         """Record the exception of a timer or a task for ``inspect``, logging and the metrics. No caller gets it."""
         self.note_error(object_id, name, error)
         self.applied.timer_errors += 1
-        text, now_s = error_text(error.payload)[-_TRACEBACK_CHARACTERS:], self.state.wall_ns / 1e9
+        text = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
+        now_s = self.state.wall_ns / 1e9
         record = self.state.objects.record(object_id)
         last = None if record is None else record.timer_failure
         if last is None or last.traceback != text or abs(now_s - last.at_s) >= _LOG_AGAIN_S:
@@ -765,7 +773,8 @@ class Calls(TableEffects):
         objects = self.state.objects
         if type(result) is Shared:
             result.answer = result.answer or objects.result(waiter.object_id, result.result)
-            answer, result = result.answer, result.result
+            answer = result.answer
+            result = result.result
         else:
             answer = raised(result.error) if type(result) is Raised else objects.result(waiter.object_id, result)
         self.note_reply(waiter.object_id, waiter.method, answer, result)

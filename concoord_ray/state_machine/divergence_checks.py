@@ -43,7 +43,8 @@ from concoord_ray.state_machine.tables.user_code import Parts
 _CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})
 #: The pause after a comparison, for each value that it has read: some fifty times what that takes.
 _PAUSE_NS_PER_VALUE = 100_000
-_SHORTEST_PAUSE_NS, _LONGEST_PAUSE_NS = 30_000_000, 1_000_000_000
+_SHORTEST_PAUSE_NS = 30_000_000
+_LONGEST_PAUSE_NS = 1_000_000_000
 #: This many objects are compared without a pause, since calls wait while a comparison runs.
 _MANY_OBJECTS = 512
 #: The objects that were called share the first of these budgets, in values, and each gets the second at least.
@@ -112,7 +113,9 @@ def own_digests(state: ReplicatedState, slot: int, applied: Applied) -> OwnDiges
 
 def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:
     """Digest the objects that are due after a slot; with ``samples_all``, a sample of all other objects too."""
-    slot, objects, is_regular = state.next_slot - 1, state.objects, samples_all or batch.compares
+    slot = state.next_slot - 1
+    objects = state.objects
+    is_regular = samples_all or batch.compares
     due = list(state.uncompared) if is_regular else []
     sampled = objects.instances(slot, _SAMPLED_OBJECTS) if samples_all else []
     budgets = {info.object_id: _SAMPLED_BUDGET for info, _ in sampled}
@@ -123,11 +126,14 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     names: dict[int, tuple[str, ...]] = {}
     with_codes = {record.group.codes: abs(each) for each in due if (record := objects.usable(abs(each)))}
     with_variables = {*with_codes.values(), *batch.examines}
-    sampler, states, values = Sampler(slot), {}, 0
+    sampler = Sampler(slot)
+    states = {}
+    values = 0
     compared = sorted(set(map(abs, budgets)))
     for record in filter(None, map(objects.usable, compared)):
         mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
-        is_examined, work = object_id in batch.examines, 0
+        is_examined = object_id in batch.examines
+        work = 0
         if is_examined:
             hasher = WholeHasher(slot, partial(mark, object_id, "__getstate__", FaultKind.PICKLING))
             states[object_id] = WHOLE, hasher.digest(record.instance, WHOLE)
@@ -135,7 +141,8 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
             work = len(sampler.tokens)
         if object_id in with_variables:
-            (variables, searched), budget = _variables_of(record, is_examined), _VARIABLE_BUDGET[is_examined]
+            (variables, searched) = _variables_of(record, is_examined)
+            budget = _VARIABLE_BUDGET[is_examined]
             for name, item, value in variables:
                 key = -int.from_bytes(sampler.digest((object_id, name, item), _SHARED_BUDGET)[:7], "big")
                 states[key] = budget, sampler.digest_of_state(value, budget)
@@ -145,7 +152,8 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
         values += 0 if is_examined else work
     if is_regular:
         pause_ns = min(max(values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
-        state.compare_at_ns, state.paused_until_ns = None, state.time_ns + pause_ns
+        state.compare_at_ns = None
+        state.paused_until_ns = state.time_ns + pause_ns
     if is_regular and not state.quarantines.pending:
         rest = state.time_ns, state.wall_ns, state.last_token, state.next_session, state.n_parked
         states[0] = 0, sampler.digest((*rest, len(state.sessions), len(state.keys), len(objects)), 100)

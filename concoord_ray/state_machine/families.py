@@ -62,7 +62,8 @@ class Families:
 
     def _create(self, session: Session, context: CallContext, key: FamilyKey) -> Record | Answer:
         """Create the object for a key, with the id ``context.object_id``."""
-        calls, object_id = self._calls, context.object_id
+        calls = self._calls
+        object_id = context.object_id
         objects = calls.state.objects
         family = objects.record(key[0])
         if family is None or not family.info.is_family or family.info.is_closed:

@@ -53,7 +53,8 @@ class IdempotentCalls:
         ``@undoable`` method, such as ``queue.Full``. A release that ``keep_release`` stores for a frozen group uses up
         its key when the group thaws.
         """
-        state, config = self._calls.state, self._config
+        state = self._calls.state
+        config = self._config
         state.keys.expire(state.time_ns, config.idempotency_ttl_s)
         used = state.keys.find(command.object_id, key.text)
         info = state.objects.info(command.object_id)
@@ -140,7 +141,8 @@ class IdempotentCalls:
         A result above ``max_idempotency_bytes`` or ``max_payload_bytes`` is left out, so that it does not evict the
         results of other keys.
         """
-        state, config = self._calls.state, self._config
+        state = self._calls.state
+        config = self._config
         fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
         call = command.object_id, key.text, command.method, key.fingerprint
         used = UsedKey(*call, state.time_ns, answer.outcome, answer.payload if fits else None)

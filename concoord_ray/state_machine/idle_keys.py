@@ -40,7 +40,8 @@ class IdleKeys:
     def may_read(self, key: FamilyKey) -> bool:
         """Return whether a key has an object that may be read outside the log."""
         state = self._calls.state
-        record, rounds = state.objects.keyed(key), state.rounds.get(key[0])
+        record = state.objects.keyed(key)
+        rounds = state.rounds.get(key[0])
         return record is not None and (rounds is None or rounds.called.get(record.info.object_id) == rounds.number)
 
     def end_slot(self, touched: dict[int, None], applied_below: int) -> None:
@@ -68,9 +69,11 @@ class IdleKeys:
         if state.time_ns >= rounds.end_ns:
             rounds.end_ns = state.time_ns + rounds.length_ns
             if applied_below > rounds.first_slot:
-                rounds.number, rounds.first_slot = rounds.number + 1, state.next_slot
+                rounds.number = rounds.number + 1
+                rounds.first_slot = state.next_slot
                 self._find_idle(rounds)
-        some, rounds.overdue = rounds.overdue[:_DELETIONS_PER_SLOT], rounds.overdue[_DELETIONS_PER_SLOT:]
+        some = rounds.overdue[:_DELETIONS_PER_SLOT]
+        rounds.overdue = rounds.overdue[_DELETIONS_PER_SLOT:]
         self._lifecycle.expire([each for each in some if self._is_idle(each)])
         if rounds.called:
             self._calls.touch_later(family_id, 1 if rounds.overdue else rounds.end_ns - state.time_ns)
@@ -82,7 +85,8 @@ class IdleKeys:
 
         An object that shares its group stays while another refers to it. Only a search of the group can tell.
         """
-        objects, last = self._calls.state.objects, rounds.number - _IDLE_ROUNDS
+        objects = self._calls.state.objects
+        last = rounds.number - _IDLE_ROUNDS
         rounds.called = dict(rounds.called)  # Only a copy gives spare memory back.
         due = [each for each, at in rounds.called.items() if at <= last and not (last - at) % _ROUNDS_PER_TTL]
         in_use = self._in_use() if due else set()
@@ -95,7 +99,8 @@ class IdleKeys:
 
     def _in_use(self) -> set[int]:
         """Return the objects with a holder, a waiting call or a timer, and the keys that a guarded call will need."""
-        state, found = self._calls.state, set()
+        state = self._calls.state
+        found = set()
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
         for target in state.inbound.all():
             found.add(object_id_of(target))

@@ -73,7 +73,8 @@ class Lifecycle:
         state = self._calls.state
         if state.non_detached:
             self._free_name(command)
-        object_id, method = state.objects.next_id, f"{command.class_name}.__init__"
+        object_id = state.objects.next_id
+        method = f"{command.class_name}.__init__"
         mark(object_id, method, FaultKind.CONSTRUCTOR)
         answer = self._create(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
@@ -174,7 +175,8 @@ class Lifecycle:
             if command.modes[former_id] in tuple(Mode):
                 state.modes[new_ids[former_id]] = Mode(command.modes[former_id])
         self._calls.applied.notes = notes(state)
-        copy, (family_name, key_text) = by_name[command.name], split_name(command.name)
+        copy = by_name[command.name]
+        (family_name, key_text) = split_name(command.name)
         if (family := state.objects.find(family_name)) is not None and family.is_family and not copy.info.is_family:
             copy.info = replace(copy.info, family=family.object_id, key_text=key_text)
         for record in records:
@@ -206,7 +208,9 @@ class Lifecycle:
 
     def keep(self, command: Keep) -> None:
         """Record which nameless objects a process has handles of."""
-        keepers, session, what = self._calls.state.keepers, command.session, command.what
+        keepers = self._calls.state.keepers
+        session = command.session
+        what = command.what
         holds = command.holds or keepers.kept_by(session)
         if what is Keeping.LETS_GO:
             self._collect(keepers.let_go(session, holds))
@@ -240,14 +244,16 @@ class Lifecycle:
         Nobody reports such an end. With an archive that cluster may still run, so the process's session must be gone.
         """
         state = self._calls.state
-        existing, here = state.objects.find(command.name or ""), cluster_of((command.creator or Creator()).job)
+        existing = state.objects.find(command.name or "")
+        here = cluster_of((command.creator or Creator()).job)
         if existing is not None and existing.object_id in state.non_detached and here:
             session, name = state.non_detached[existing.object_id]
             if cluster_of(name) not in ("", here) and (command.is_only_cluster or session not in state.sessions):
                 self.delete(Delete(existing.object_id))
 
     def _create(self, session: Session, seq: int, command: Create) -> Answer:
-        calls, objects = self._calls, self._calls.state.objects
+        calls = self._calls
+        objects = self._calls.state.objects
         existing = None if command.name is None else objects.find(command.name)
         if existing is not None:
             return self._answer_for_existing(existing, command)
@@ -301,7 +307,9 @@ class Lifecycle:
 
     def _holders(self, record: Record, primitives: list[Primitive]) -> Iterator[int]:
         """Yield the session of each holder of a grant of an object. Sessions hold these ``primitives`` of it."""
-        sessions, object_id, frozen = self._calls.state.sessions, record.info.object_id, record.group.frozen
+        sessions = self._calls.state.sessions
+        object_id = record.info.object_id
+        frozen = record.group.frozen
         if frozen is not None:  # Its primitives may not be loaded, so they cannot be asked.
             for scope, primitive in () if frozen.new_ids else frozen.holdings:
                 session = sessions.get(scope.session)
@@ -315,7 +323,8 @@ class Lifecycle:
 
     def no_room(self, more: int = 1) -> Answer | None:
         """Return a refusal if so many new objects would exceed ``max_objects``, else None."""
-        count, limit = len(self._calls.state.objects), self._config.max_objects
+        count = len(self._calls.state.objects)
+        limit = self._config.max_objects
         if count + more <= limit:
             return None
         text = f"There are {count} objects in the ensemble, and max_objects is {limit}."
@@ -402,7 +411,8 @@ class Lifecycle:
         self._delete(garbage)
 
     def _delete(self, object_ids: Collection[int]) -> None:
-        state, deleted = self._calls.state, set()
+        state = self._calls.state
+        deleted = set()
         waiters = self._waiters_in(set(filter(state.objects.record, object_ids)))
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
@@ -440,7 +450,8 @@ class Lifecycle:
 
     def _fail_waiters(self, waiters: list[Waiter], why: str) -> None:
         """Answer waiting calls with ``NoSuchObject``."""
-        calls, gone = self._calls, refuse(NoSuchObject(why))
+        calls = self._calls
+        gone = refuse(NoSuchObject(why))
         calls.withdraw(waiters)
         for waiter in waiters:
             calls.keep(calls.state.sessions[waiter.session], waiter.seq, gone)

@@ -246,7 +246,8 @@ class Quarantines:
         A command does not execute if a fault record refuses it, or if it is kept to be replayed when its object is
         resumed.
         """
-        objects, fault = self._objects, self._creation_at_fault
+        objects = self._objects
+        fault = self._creation_at_fault
         if fault is not None and not fault.keeps_calls:
             objects.next_id += 1
             return _refusal(fault, command)
@@ -282,7 +283,8 @@ class Quarantines:
         If the command has to be kept instead, add that object without running its constructor, and quarantine it
         together with its family. ``intercept`` then keeps the command.
         """
-        fault, case = self._creation_at_fault, self._state.cases.get(family.info.object_id)
+        fault = self._creation_at_fault
+        case = self._state.cases.get(family.info.object_id)
         if fault is not None and fault.objects == (object_id,):
             self._creation_at_fault = None
             if not fault.keeps_calls:
@@ -304,7 +306,8 @@ class Quarantines:
 
     def _quarantine(self, object_id: int, fault: FaultRecord, command: Command | None) -> None:
         """Apply a fault record to one object, which may be deleted. ``command`` is that of the entry at fault."""
-        group, record = self._objects.group(object_id), self._objects.record(object_id)
+        group = self._objects.group(object_id)
+        record = self._objects.record(object_id)
         if fault.kind is FaultKind.FINALIZER or group is None:
             _never_finalized.extend(each.instance for each in (() if group is None else group.objects.values()))
             _never_finalized.extend(target for target in self._calls.inbound.all() if object_id_of(target) == object_id)
@@ -320,7 +323,8 @@ class Quarantines:
             self._suspend(record, fault, command)
 
     def _suspend(self, record: Record, fault: FaultRecord, command: Command | None) -> None:
-        info, before = record.info, record.suspension
+        info = record.info
+        before = record.suspension
         runs_releases = before is None or before.runs_releases
         if type(command) is Call and command.object_id == info.object_id and self._objects.gives_back(command):
             # The fault may lie in a guarded call that the release has woken, so releases go on unless the fault record
@@ -333,7 +337,8 @@ class Quarantines:
         return fault.method == f"{self._objects.class_name(call.object_id)}.{call.method}"
 
     def _freeze(self, object_id: int, fault: FaultRecord) -> None:
-        cases, members = self._state.cases, self._objects.group_of(object_id)
+        cases = self._state.cases
+        members = self._objects.group_of(object_id)
         known = cases.get(members[0]) if is_frozen(self._calls, object_id) else None
         if known is not None and (self._is_recording(known.incident) or not fault.keeps_calls):
             return
@@ -411,7 +416,8 @@ class Quarantines:
         The group may be frozen because another of its objects could not be pickled. After the upgrade that other object
         has None in place of the unpicklable value, so it stays suspended until it is itself upgraded or resumed.
         """
-        by_id, cases = {record.info.object_id: record for record in records}, self._state.cases
+        by_id = {record.info.object_id: record for record in records}
+        cases = self._state.cases
         quarantined = list(filter(self._is_quarantined, by_id))
         frozen = [cases[each] for each in quarantined if each in cases and by_id[each].group.frozen is not None]
         replayed = dict.fromkeys(filter(self.has_kept_calls, quarantined))
@@ -494,7 +500,8 @@ class Quarantines:
             if (error := replay.run_with_upgrade(upgrade, next(lifted, component[object_id].fault))) is not None:
                 return error
         self._replace_expired(component, temporary.calls.state.objects)
-        existing, group_of = set(filter(self._objects.info, component)), temporary.calls.state.objects.group_of
+        existing = set(filter(self._objects.info, component))
+        group_of = temporary.calls.state.objects.group_of
         one_of_each_group = {min(existing.intersection(group_of(each)), default=each) for each in existing}
         for each in sorted(one_of_each_group):
             error_of_calls = _error(self._objects[each].info, component[each].fault, len(component) - 1)
@@ -504,7 +511,8 @@ class Quarantines:
 
     def _replace_expired(self, component: dict[int, QuarantineCase], replayed: ObjectTable) -> None:
         """Delete the objects of keys that have expired among the kept calls. Their next objects take their place."""
-        state, objects = self._calls.state, self._objects
+        state = self._calls.state
+        objects = self._objects
         for info in list(filter(None, map(objects.info, component))):
             if not info.key_text or replayed.info(info.object_id) is not None:
                 continue
@@ -581,7 +589,10 @@ class _IncidentReplay:
         If the object does not exist by then, the upgrade comes as soon as it does. If the command at fault is a
         ``Create``, it constructs the new class instead of the faulty one.
         """
-        state, objects, remaining, faulty = self._state, self._state.objects, self._remaining, None
+        state = self._state
+        objects = self._state.objects
+        remaining = self._remaining
+        faulty = None
         self._checks_replies = not upgrade.force
         while remaining and state.next_slot < fault.slot:
             self._step()

@@ -50,7 +50,8 @@ def suspend(calls: Calls, record: Record, answer: Answer, *, runs_releases: bool
     With ``runs_releases``, calls that give back a grant still run. The parked calls are withdrawn like cancelled ones,
     since they may wait in a primitive that other objects use.
     """
-    state, object_id = calls.state, record.info.object_id
+    state = calls.state
+    object_id = record.info.object_id
     record.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
     sessions = state.sessions.values() if object_id in state.n_parked_in else ()
     waiters = [waiter for session in sessions for waiter in session.parked.values() if waiter.object_id == object_id]
@@ -89,7 +90,8 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
         state.unreadable.pop(member, None)
         state.forget_differences(member)
     if group.frozen is not None:
-        group.frozen.outcome, group.frozen.payload = answer.outcome, answer.payload
+        group.frozen.outcome = answer.outcome
+        group.frozen.payload = answer.payload
         return
     frozen = group.frozen = Frozen(answer.outcome, answer.payload)
     for session in state.sessions.values():
@@ -162,7 +164,8 @@ def _release(calls: Calls, group: Group, release: KeptRelease) -> None:
     A release with ``is_in_incident`` belongs to kept calls that were discarded, perhaps with the call that acquired the
     grant. Such a release is executed only if the caller's scope holds a primitive of the group.
     """
-    state, call = calls.state, release.call
+    state = calls.state
+    call = release.call
     context = CallContext(calls, release.session, release.seq, call.owner, call.object_id, call)
     session = state.sessions.get(release.session)
     held = () if session is None else session.holdings.get(context.owner.scope, ())
@@ -176,7 +179,8 @@ def _release(calls: Calls, group: Group, release: KeptRelease) -> None:
 
 def _uses_key(calls: Calls, call: Call) -> bool:
     """Use up the idempotency key of a kept release, if it has one. Returns False if an earlier call has used it."""
-    state, key = calls.state, call.key
+    state = calls.state
+    key = call.key
     if key is None or state.objects.record(call.object_id) is None:
         return True
     is_new = state.keys.find(call.object_id, key.text) is None
@@ -196,7 +200,8 @@ def adopt(calls: Calls, source: Calls, object_id: int) -> None:
 
     Raises ValueError, and changes nothing, if a group to be replaced is not frozen, or has objects that the copy lacks.
     """
-    objects, theirs = calls.state.objects, source.state.objects.group(object_id)
+    objects = calls.state.objects
+    theirs = source.state.objects.group(object_id)
     if theirs is None or theirs.frozen is None or objects.record(object_id) is None:
         raise ValueError(f"object {object_id} is not frozen in both state machines")
     releases = []

@@ -159,7 +159,9 @@ class StateCopies:
         The slot's replies are those in ``Applied.replies`` from ``first_reply`` on. Raises CannotExecute.
         """
         calls = self._calls
-        state, applied, slot = calls.state, calls.applied, calls.state.next_slot - 1
+        state = calls.state
+        applied = calls.applied
+        slot = calls.state.next_slot - 1
         copy = plan.copies[0] if plan.copies and plan.copies[0].slot == slot else None
         if slot < plan.complete_below or copy is not None:
             for object_id in state.copied.keys() - (copy.objects if copy else ()):
@@ -290,9 +292,12 @@ class StateCopies:
     @without_collections()
     def _take(self, copy: StateCopy) -> list[Reply]:
         """Put a copy in place of this replica's own result. Return the replies that it has."""
-        calls, contents = self._calls, _decode(copy.data)
-        state, loaded = calls.state, {}
-        calls.marker.slot, calls.marker.entry = copy.slot, AFTER_ENTRIES
+        calls = self._calls
+        contents = _decode(copy.data)
+        state = calls.state
+        loaded = {}
+        calls.marker.slot = copy.slot
+        calls.marker.entry = AFTER_ENTRIES
         reader = Reader(state.objects.library, calls)
         for part in contents.groups:
             for group in self._groups(part.object_ids[:1]):  # A frozen group gets its copies when it resumes.
@@ -307,13 +312,15 @@ class StateCopies:
             return loaded[group].targets[key[1]] if (group := state.objects.group(key[0])) in loaded else None
 
         for reply in contents.replies:
-            session, seq = state.sessions.get(reply.session), reply.seq
+            session = state.sessions.get(reply.session)
+            seq = reply.seq
             if session is not None and seq > 0 and seq not in session.acknowledged and seq not in session.parked:
                 grants = session.answers[seq].grants if seq in session.answers else ()
                 state.kept_bytes += session.keep(seq, Answer(reply.outcome, reply.payload, grants, reply.output))
         state.ended_sessions.restore(contents.ended_sessions)
         state.keys.replace_since(contents.keys_since_ns, contents.keys)
-        state.last_token, state.group_leads_ns = contents.last_token, contents.group_leads_ns
+        state.last_token = contents.last_token
+        state.group_leads_ns = contents.group_leads_ns
         state.timers_paused_until_ns = contents.timers_paused_until_ns
         _forget_differences(state, set(copy.objects))
         self._finish(contents, copy.objects, list(loaded), _without_none(contents.references.replaced(target_of)))

@@ -172,7 +172,8 @@ def write(
         codes=codes,
     )
     gaps = tuple(islice(dict.fromkeys(each.gap for each in groups if each.gap), _GAPS_IN_HEADER))
-    encoded, pieces = encode_message(core), (piece for data in draft.data.values() for piece in data.pieces)
+    encoded = encode_message(core)
+    pieces = (piece for data in draft.data.values() for piece in data.pieces)
     sizes = Sizes(state.wall_ns / 1e9, draft.largest(len(encoded)))
     head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps, sizes=sizes))
     faults = [fault for group, fault in draft.faults.items() if group.frozen is None]
@@ -213,7 +214,9 @@ def imported(data: bytes, first_id: int, former_id: int, name: str) -> list[Grou
     the objects for its keys belong to it again. All other objects get no name.
     """
     found = _decode_exported(data)
-    parts, library, groups = [(found.group, found.data), *found.others], Library(found.codes), []
+    parts = [(found.group, found.data), *found.others]
+    library = Library(found.codes)
+    groups = []
     objects = [each for stored, _ in parts for each in stored.objects]
     if not any(each.id == former_id and each.code is not None for each in objects):
         raise ValueError("it lacks the object")
@@ -225,9 +228,12 @@ def imported(data: bytes, first_id: int, former_id: int, name: str) -> list[Grou
         for each in stored.objects:
             each.family, each.key_text = (all_ids[former_id], each.key_text) if each.family == former_id else (0, "")
             each.name = keyed_name(name, each.key_text) if each.key_text else name if each.id == former_id else None
-            each.id, each.shards = new_ids[each.id], ()
+            each.id = new_ids[each.id]
+            each.shards = ()
         stored.frozen = stored.frozen.replaced(partial(_renumbered, new_ids))
-        stored.frozen.new_ids, stored.frozen.grants, stored.unreached = new_ids, [], ()
+        stored.frozen.new_ids = new_ids
+        stored.frozen.grants = []
+        stored.unreached = ()
         groups.append(_group(stored, ChunkedBytes.of(pickled), found.interfaces, library))
     return groups
 
@@ -302,9 +308,12 @@ class _Draft:
         objects = [self._object(each.info) for each in group.deleted.values()]
         for each in group.objects.values():
             stored = self._object(each.info, each.code.id, each.past_classes, each.timer_failure, each.suspension)
-            stored.created_ns, stored.creator = each.created_ns, each.creator
+            stored.created_ns = each.created_ns
+            stored.creator = each.creator
             objects.append(stored)
-        codes, frozen, size_bytes = [code.id for code in group.codes], self._frozen.get(group), len(self.data[group])
+        codes = [code.id for code in group.codes]
+        frozen = self._frozen.get(group)
+        size_bytes = len(self.data[group])
         gap = str(self.faults[group]) if group in self._with_gaps else group.gap
         return _StoredGroup(
             objects, codes, group.installed, size_bytes, frozen, group.until_search, group.unreached, gap
@@ -316,13 +325,17 @@ class _Draft:
             self._interfaces[key] = len(self.interfaces)
             self.interfaces.append((info.class_name, info.methods, info.about))
         stored = _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
-        stored.family, stored.key_text = info.family, info.key_text
-        stored.ensembles, stored.shards, stored.is_closed = info.ensembles, info.shards, info.is_closed
+        stored.family = info.family
+        stored.key_text = info.key_text
+        stored.ensembles = info.ensembles
+        stored.shards = info.shards
+        stored.is_closed = info.is_closed
         return stored
 
     def largest(self, core_bytes: int) -> tuple[ObjectSize, ...]:
         """Return the largest groups and families. A group counts for its family, or else for its first named object."""
-        sizes, counts = Counter({0: core_bytes}), Counter[int]()
+        sizes = Counter({0: core_bytes})
+        counts = Counter[int]()
         for group, data in self.data.items():
             info = max((each.info for each in group.objects.values()), key=lambda it: (it.is_family, bool(it.name)))
             for object_id in filter(None, dict.fromkeys((info.family, info.object_id))):
@@ -390,8 +403,11 @@ def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface
             group.deleted[each.id] = Deleted.of(info)
         else:
             record = group.objects[each.id] = Record(info, library.codes[each.code], group)
-            record.past_classes, record.created_ns, record.creator = each.past_classes, each.created_ns, each.creator
-            record.timer_failure, record.suspension = each.timer_failure, each.suspension
+            record.past_classes = each.past_classes
+            record.created_ns = each.created_ns
+            record.creator = each.creator
+            record.timer_failure = each.timer_failure
+            record.suspension = each.suspension
     return group
 
 
@@ -402,7 +418,8 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
     If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
     """
     table = state.objects
-    reader, skipped = Reader(table.library, effects), frozenset(skip)
+    reader = Reader(table.library, effects)
+    skipped = frozenset(skip)
     groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
     crashed = "the last attempt to load it crashed or did not end"
     failures = {group: crashed for group in groups if not skipped.isdisjoint(group.objects)}

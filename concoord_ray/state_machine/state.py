@@ -214,7 +214,8 @@ class ReplicatedState(_PlainState, kw_only=True):
 
     def set_clocks(self, batch: Batch) -> None:
         """Move the clocks to the stamps of a batch, and take the time that has passed off the leads."""
-        passed_ns, wall_passed_ns = batch.stamp_ns - self.time_ns, batch.wall_ns - self.wall_ns
+        passed_ns = batch.stamp_ns - self.time_ns
+        wall_passed_ns = batch.wall_ns - self.wall_ns
         self.horizon_ns = batch.horizon_ns
         if passed_ns > 0:
             self.time_ns = batch.stamp_ns
@@ -304,7 +305,9 @@ class ReplicatedState(_PlainState, kw_only=True):
             return stubs.get(key) or stubs.setdefault(key, Stub(*key))
 
         sessions = {each.id: _restored_session(each, stub_of) for each in stored.sessions}
-        timers, ended, keepers = Deadlines(), EndedSessions(), Keepers()
+        timers = Deadlines()
+        ended = EndedSessions()
+        keepers = Keepers()
         for deadline_ns, key in stored.timers:
             timer = stub_of(key)
             timer.deadline_ns = deadline_ns

@@ -191,7 +191,9 @@ class StateMachine:
 
     def usage(self) -> Usage:
         """Return how near the state is to its limits. This looks at every session."""
-        state, config, sessions = self.state, self._config, self.state.sessions.values()
+        state = self.state
+        config = self._config
+        sessions = self.state.sessions.values()
         kept_bytes = state.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes  # It has its own limit.
         used = {
             "max_objects": len(state.objects),
@@ -221,13 +223,17 @@ class StateMachine:
         Raises CannotExecute. After any exception the state is undefined.
         """
         calls = self.calls
-        state, marker = calls.state, calls.marker
+        state = calls.state
+        marker = calls.marker
         if slot != state.next_slot:
             raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
         if batch.rules_version != RULES_VERSION:
             raise Diverged(f"slot {slot} was written by another release of concoord_ray, which alone can execute it.")
-        marker.slot, marker.entry, marker.session = slot, BEFORE_ENTRIES, 0
-        calls.draws, self._crowded = {}, batch.crowded
+        marker.slot = slot
+        marker.entry = BEFORE_ENTRIES
+        marker.session = 0
+        calls.draws = {}
+        self._crowded = batch.crowded
         first_reply = len(calls.applied.replies)
         if state.modes or state.copied or batch.differences or (plan is not None and plan.copies):
             self.copies.begin_slot(batch, plan)
@@ -281,11 +287,16 @@ class StateMachine:
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call."""
         calls = self.calls
-        state, applied = calls.state, calls.applied
+        state = calls.state
+        applied = calls.applied
         calls.applied = Applied()
-        applied.next_slot, applied.time_ns, applied.waiters = state.next_slot, state.time_ns, state.n_parked
-        applied.last_token, applied.wall_ns = state.last_token, state.wall_ns
-        applied.compare_at_ns, applied.uncompared_slot = state.compare_at_ns, state.uncompared_slot
+        applied.next_slot = state.next_slot
+        applied.time_ns = state.time_ns
+        applied.waiters = state.n_parked
+        applied.last_token = state.last_token
+        applied.wall_ns = state.wall_ns
+        applied.compare_at_ns = state.compare_at_ns
+        applied.uncompared_slot = state.uncompared_slot
         applied.last_copy = state.last_copy
         if calls.output.is_used:
             applied.output = calls.output.end_job()
@@ -299,14 +310,17 @@ class StateMachine:
             applied.is_alarm_next, applied.horizon_ns = state.timers.is_alarm_next(), state.timers.horizon_ns()
             calls.may_have_timers = applied.next_deadline_ns is not None
         if state.size is not None:
-            applied.size, applied.resized_slot = state.size, state.resized_slot
+            applied.size = state.size
+            applied.resized_slot = state.resized_slot
         if state.kept_bytes >= self._few_bytes:
             applied.crowded = calls.crowded()
         return applied
 
     def _apply_with_fault_records(self, batch: Batch, fault_records: list[FaultRecord]) -> None:
         """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
-        state, quarantines, applied = self.state, self._quarantines, self.calls.applied
+        state = self.state
+        quarantines = self._quarantines
+        applied = self.calls.applied
         quarantines.begin_slot(batch, fault_records)
         if any(each.answered_below == state.next_slot > 0 for each in state.quarantines.pending):
             # Skipped calls may have drawn fencing tokens, which must not be issued again (Rule R19).
@@ -546,7 +560,8 @@ class StateMachine:
         if min(size) < 1:
             text = f"{size.acceptors} acceptors and {size.replicas} replicas: an ensemble needs one of each."
             return refuse(ConfigurationError(text))
-        state.size, state.resized_slot = size, state.next_slot
+        state.size = size
+        state.resized_slot = state.next_slot
         return value((state.resized_slot, *size))
 
     # Reads.
@@ -621,9 +636,12 @@ class StateMachine:
         ``take_applied`` then reports the snapshot's sessions as opened, and those that existed only here as ended.
         Raises SnapshotUnusable; the state is then unchanged.
         """
-        calls, before = self.calls, self.state
+        calls = self.calls
+        before = self.state
         state = snapshot.read(data, before.ensemble, calls)
-        calls.state, calls.may_have_timers, calls.touched = state, True, {}
+        calls.state = state
+        calls.may_have_timers = True
+        calls.touched = {}
         calls.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, calls, skip)
@@ -652,7 +670,10 @@ class StateMachine:
                 [*state.kept_until_ns.items(), (state.ensemble, state.wall_ns)][-_RECOVERIES_KEPT:]
             )
         state.keys.move(state.ensemble, ensemble)
-        state.ensemble, state.stop_sign, state.size, state.resized_slot = ensemble, b"", None, -1
+        state.ensemble = ensemble
+        state.stop_sign = b""
+        state.size = None
+        state.resized_slot = -1
         return bytes(self.snapshot())
 
     def reinstatement(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:

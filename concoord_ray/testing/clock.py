@@ -50,7 +50,8 @@ class _Polling:
 
     def note(self, answer: Hashable) -> None:
         """Record a question with its answer."""
-        now_ns, key = monotonic_ns(), hash(answer)
+        now_ns = monotonic_ns()
+        key = hash(answer)
         if key in self._answers:
             self._n_repeats += 1
         else:
@@ -111,7 +112,8 @@ class Clock:
 
     def add(self, replica: InProcessReplica) -> None:
         """Put a new ensemble's replica on this clock."""
-        replica.began_ns, replica.time_ns = self.began_ns, self.time_ns
+        replica.began_ns = self.began_ns
+        replica.time_ns = self.time_ns
         self._replicas.append(replica)
 
     def note_call(self, call: PendingCall, replica: InProcessReplica) -> None:
@@ -170,7 +172,8 @@ class Clock:
             looked_ns = monotonic_ns()
             while self._waits and not self._is_closed:
                 sleep(_POLL_S)
-                before_ns, looked_ns = looked_ns, monotonic_ns()
+                before_ns = looked_ns
+                looked_ns = monotonic_ns()
                 try:
                     with self._moving:
                         self._count(min(looked_ns - before_ns, _LONGEST_POLL_NS))
@@ -190,7 +193,9 @@ class Clock:
         while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*of_poll)) is not None:
             self._waited_ns += waited_ns
             self._quiet_ns += waited_ns
-            waited_ns, of_poll, distance_ns = 0, [], deadline_ns - self.time_ns
+            waited_ns = 0
+            of_poll = []
+            distance_ns = deadline_ns - self.time_ns
             if self._waited_ns < distance_ns:
                 break
             step_ns = min(self._quiet_ns, distance_ns)

@@ -39,8 +39,10 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
     ) -> None:
         """Create the ref before the call starts. ``finished`` is called when the call has ended."""
         super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
-        client, self._replica = replica.client, replica
-        self.clock, self._call = clock, call
+        client = replica.client
+        self._replica = replica
+        self.clock = clock
+        self._call = call
         self._future: Future[Any] = Future()
         self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the call.
         call.on_end = partial(_ended, client, self._future, finished)
@@ -51,7 +53,8 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         raise TypeError("The ObjectRef of a call to a local ensemble cannot be pickled: ray.get it first.")
 
     def __await__(self) -> Generator[Any, None, Any]:
-        awaited, call = asyncio.wrap_future(self._kept_future()), self._call
+        awaited = asyncio.wrap_future(self._kept_future())
+        call = self._call
         self.clock.note_wait(lambda: call.ending is not None or awaited.done())
         yield from awaited.__await__()
         return self.copy_of_result()
@@ -116,7 +119,8 @@ def _ended(client: Client, future: Future[Any], finished: Callable[[], None], ca
 def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
     if isinstance(error, CallCancelled) and isinstance(call.ending, Failed):
         return ray.exceptions.TaskCancelledError()
-    reply, text = call.ending, summary_of(error)
+    reply = call.ending
+    text = summary_of(error)
     if isinstance(reply, Reply) and reply.outcome == Outcome.RAISED:
         text = error_text(reply.payload)
     cause = as_cause(error, (RuntimeError, (text,)))  # Ray only checks that it can be pickled.
@@ -143,7 +147,8 @@ def _are_rays(refs: Any) -> bool:
 def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_error: bool) -> list[Future[Any]]:
     """Block until ``count`` refs have resolved, for at most ``timeout`` seconds of real time. Return all futures."""
     futures = [ref.settled_future() if isinstance(ref, LocalRef) else ref.future() for ref in refs]
-    own, has_returned = [ref for ref in refs if isinstance(ref, LocalRef)], False
+    own = [ref for ref in refs if isinstance(ref, LocalRef)]
+    has_returned = False
 
     def is_over() -> bool:
         for ref in own:

@@ -71,7 +71,8 @@ class InProcessReplica:
 
     def settle(self) -> None:
         """Wait until the client has sent all calls that were started so far, and has handled the replies."""
-        client, is_settled = self.client, threading.Event()
+        client = self.client
+        is_settled = threading.Event()
 
         def perform() -> None:
             client.tracker.perform()
@@ -104,7 +105,8 @@ class InProcessReplica:
         executed, and there is no standby to go back to.
         """
         with self._executing():
-            wall_ns, entropy = self.began_ns + self.time_ns, secrets.token_bytes(ENTROPY_BYTES)
+            wall_ns = self.began_ns + self.time_ns
+            entropy = secrets.token_bytes(ENTROPY_BYTES)
             slot = self.machine.next_slot
             batch = Batch(self.time_ns, wall_ns, entries, b"", self._crowded, slot, entropy=entropy)
             try:

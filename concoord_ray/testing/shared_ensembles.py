@@ -38,7 +38,8 @@ class SharedEnsembles:
         self._lent: ensemble.Ensemble | None = None
         #: While open, module-level handles point to objects in the test's ensemble. Closing it restores the handles.
         self._module_objects = contextlib.ExitStack()
-        self._init_ray, self._stop_ray = ray.init, ray.shutdown
+        self._init_ray = ray.init
+        self._stop_ray = ray.shutdown
         self._patch = pytest.MonkeyPatch()
         self._patch.setattr(ray, "init", self._on_init)
         self._patch.setattr(ray, "shutdown", self._on_shutdown)

@@ -43,7 +43,14 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "roles",
         "runtime",
     }
-    of_members = ("cluster.monitoring", "logs", "paxos.acceptor", "paxos.leader", "roles.metrics", "roles.replica")
+    of_members = (
+        "cluster.metrics_export",
+        "logs",
+        "paxos.acceptor",
+        "paxos.leader",
+        "roles.metric_definitions",
+        "roles.replica",
+    )
     of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
     on_demand = ("client.watch", "pickling.comparing", "protocol.decoding")
     assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers, *on_demand)}
@@ -54,7 +61,7 @@ def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
 
 
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
-    loaded = loaded_by("cluster.actors", "cluster.monitoring", "logs", "roles.replica")
+    loaded = loaded_by("cluster.actors", "cluster.metrics_export", "logs", "roles.replica")
     own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "replication", "roles"}
     assert folders_of(loaded) == own
     assert "obstore" not in loaded

@@ -97,7 +97,8 @@ class Deadlines:
             first = [heapq.heappop(self._heap) for _ in range(_PER_SLOT)]
             for each in first:
                 heapq.heappush(self._heap, each)
-            self._horizon_ns, self._stale_at = first[-1].deadline_ns, changes + _PER_SLOT // 2
+            self._horizon_ns = first[-1].deadline_ns
+            self._stale_at = changes + _PER_SLOT // 2
         return self._horizon_ns
 
     def pop_due(self, now_ns: int) -> Waiter | Alarm | None:

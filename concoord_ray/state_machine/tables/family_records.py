@@ -82,12 +82,15 @@ class Blueprint:
 
     def replace(self, old: Blueprint, key_texts: list[str]) -> None:
         """Take the place of ``old``, which has constructed the objects for ``key_texts``, or remembers what has."""
-        earlier, old.earlier, self.idle_ttl_s = old.earlier, {}, old.idle_ttl_s
+        earlier = old.earlier
+        old.earlier = {}
+        self.idle_ttl_s = old.idle_ttl_s
         self.earlier = {each: born for each in key_texts if (born := earlier.get(each, old)).new is not None}
 
     def construct(self, cls: type) -> Any:
         """Return a new instance. It gets its own copy of each argument, except for replicated objects."""
-        args, kwargs = self._args, self._kwargs
+        args = self._args
+        kwargs = self._kwargs
         if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
             kept = (*self.shared, *(each for each in (*args, *kwargs.values()) if type(each) is object))
             args, kwargs = copy.deepcopy((args, kwargs), memo_keeping(kept))

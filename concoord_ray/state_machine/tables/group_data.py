@@ -203,7 +203,9 @@ class _DataPickler(StatePickler):
         self._records = {identity(record.instance): record for record in group.objects.values()}
         alive = {object_id: each.instance() for object_id, each in group.deleted.items()}
         self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
-        self.restores_itself, self.reached, self.through_primitives = False, {}, set()
+        self.restores_itself = False
+        self.reached = {}
+        self.through_primitives = set()
         try:
             self.dump(value)
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
@@ -216,7 +218,8 @@ class _DataPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
-        kind, at = type(obj), identity(obj)
+        kind = type(obj)
+        at = identity(obj)
         if at in self.by_name:
             return self.by_name[at][1]
         if at in self.exports:
@@ -428,7 +431,8 @@ class _Sweeper(_OutOfOrder):
 
     def sweep(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
         """Sweep results of the caches that have this version. It is mostly enough to try them all at once."""
-        items, drops = list(entries.items()), partial(self._drops, is_in_code=is_in_code)
+        items = list(entries.items())
+        drops = partial(self._drops, is_in_code=is_in_code)
         is_faulty = fault_of(items, self._records) or (is_in_code and reaches(items, self._writer.is_state))
         for key, _ in filter(drops, items) if is_faulty else ():
             del entries[key]
@@ -469,9 +473,11 @@ class Writer:
         #: The caches that sweeps have met, by their version, and the codes that they have gone through.
         self.caches: dict[bytes | None, dict[CommandCache, None]] = {}
         self._swept_codes: set[Code] = set()
-        self._library, self._reader = library, Reader(library, effects)
+        self._library = library
+        self._reader = Reader(library, effects)
         self._exports: dict[tuple[Code, ...], _Exports] = {}
-        self._plain, self._for_collections = _DataPickler(self), _CollectionPickler(self)
+        self._plain = _DataPickler(self)
+        self._for_collections = _CollectionPickler(self)
 
     def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
@@ -495,7 +501,8 @@ class Writer:
         ``targets`` are the group's waiters, grants and so on that sessions and deadlines refer to. Raises whatever
         pickling raises.
         """
-        pickler, value = _OutOfOrder(self), _contents({each: group.objects[each] for each in roots}, targets)
+        pickler = _OutOfOrder(self)
+        value = _contents({each: group.objects[each] for each in roots}, targets)
         self._retried(partial(self._pickle, pickler, group, value), group, targets)
         return Reached(set(pickler.reached), pickler.through_primitives, pickler.classes)
 
@@ -511,7 +518,8 @@ class Writer:
         """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
         if group.data is not None:
             return False
-        sweeper, codes = _Sweeper(self), [code for code in group.codes if code not in self._swept_codes]
+        sweeper = _Sweeper(self)
+        codes = [code for code in group.codes if code not in self._swept_codes]
         self._swept_codes.update(codes)
         roots = [(record.tasks, record.instance) for record in group.objects.values()]
         or_nothing(self._pickle, sweeper, group, (roots, targets))
@@ -580,7 +588,8 @@ class Writer:
         for code in group.codes:
             code.exports = self._reader.parts(code, in_tables=False)
         self._plain.by_name = self._for_collections.by_name = self._reader.parts(group.codes[-1]).by_name
-        data, results = bytes(self.write(group, targets)), {}
+        data = bytes(self.write(group, targets))
+        results = {}
         for code in group.codes:
             parts = self._reader.parts(code)
             if any(name.endswith("]") for name in self.referred[code.id]) and not parts.is_current():
@@ -608,7 +617,8 @@ class Writer:
         The copies are of the variables that have changed, and of everything that the data written so far refer to. With
         these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
-        parts, stored = self._reader.parts(code), code.stored
+        parts = self._reader.parts(code)
+        stored = code.stored
         changed = parts.changed(stored)
         copies = dict(stored.copies)
         pickler = _DroppingData(self.dropped, self) if drops else _OutOfOrder(self)
@@ -827,7 +837,9 @@ class Reader:
         return self._library.load(self._library.codes[code_id]).cls
 
     def _resolve(self, code_id: bytes, reference: Reference) -> Any:
-        code, kind, name = self._library.codes[code_id], reference[0], reference[1]
+        code = self._library.codes[code_id]
+        kind = reference[0]
+        name = reference[1]
         if code.cls is None:
             self._library.load(code)
         if kind == "class":

@@ -200,7 +200,8 @@ class Group:
             self.deleted[object_id] = Deleted.of(each.info, instances.get(object_id))
         if self.frozen is not None and self.data is not None:
             self.frozen = self.frozen.replaced(lambda stub: targets[stub.index])
-        self.data, self.gap = None, ""
+        self.data = None
+        self.gap = ""
 
 
 @dataclass(slots=True, eq=False)

@@ -82,7 +82,9 @@ def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | N
     holders = {_key(held) for each in contentions for held in each.granter._held()[1]}
     holding_sessions = waiting.keys() & {session for session, _ in holders}
     suspects = holders.intersection(_key(each) for one in holding_sessions for each in waiting[one].parked.values())
-    room, is_complete, found = MOST_ROWS, next(found_in, None) is None, []
+    room = MOST_ROWS
+    is_complete = next(found_in, None) is None
+    found = []
     for contention in contentions if suspects else ():
         held, needs = _among(contention, suspects)
         if needs and len(held) + len(needs) > room:
@@ -101,7 +103,8 @@ def _among(contention: Contention, owners: Container[tuple[int, str]]) -> tuple[
 
     Of several calls of one caller, this keeps the one that blocks it, or else the first.
     """
-    held, of_others = [], 0
+    held = []
+    of_others = 0
     for each in contention.granter._held()[1]:
         if _key(each) in owners:
             held.append(each)
@@ -110,7 +113,8 @@ def _among(contention: Contention, owners: Container[tuple[int, str]]) -> tuple[
     total = sum(each.depth for each in held)
     needs: dict[tuple[int, str], tuple[Waiter, int]] = {}
     for waiter, amount in contention.needs if held else ():
-        owner, site = _key(waiter), waiter.owner.site
+        owner = _key(waiter)
+        site = waiter.owner.site
         is_blocked = site is not None and site.is_blocked
         # A call that needs more than is held waits for new permits, and not for a holder.
         if owner in owners and 0 < amount - of_others <= total and (is_blocked or owner not in needs):

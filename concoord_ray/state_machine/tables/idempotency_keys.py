@@ -127,7 +127,8 @@ class KeyTable:
         This replaces the id's bytes inside the pickles, which is safe because the ids of ensembles have the same
         length. If the two ids differ in length, nothing is changed.
         """
-        old, new = old_ensemble.encode(), new_ensemble.encode()
+        old = old_ensemble.encode()
+        new = new_ensemble.encode()
         for used in self if len(old) == len(new) else ():
             if used.outcome is not Outcome.PLAIN and used.payload and mentions_objects(used.payload):
                 used.payload = used.payload.replace(old, new)

@@ -172,12 +172,14 @@ class ObjectTable:
         if info is None:
             return no_such_id(command.object_id) if command.object_id else no_such(command.name)
         record = self._objects[info.object_id]
-        used, failure = use(sessions, info, command.limit), record.timer_failure
+        used = use(sessions, info, command.limit)
+        failure = record.timer_failure
         if not _is_usable(record):
             return encode_message(ObjectReport(info, record.code.origin, "<quarantined>", None, used, "", failure))
         mark(info.object_id, f"{info.class_name}.__repr__")
         others = by_identity(other.instance for other in record.group.objects.values())
-        size_bytes, fault = None, ""
+        size_bytes = None
+        fault = ""
         try:
             size_bytes = size_of(record.instance, others, MOST_BYTES)
         except BaseException as error:  # Pickling runs user code, which may raise anything.
@@ -216,8 +218,11 @@ class ObjectTable:
     def page(self, command: ListObjects) -> bytes:
         """Answer ``ListObjects``."""
         below = command.below or self.next_id
-        start, end = bisect_right(self._ids, command.after), bisect_right(self._ids, below - 1)
-        found, room, after = [], _PAGE_CHARACTERS, 0
+        start = bisect_right(self._ids, command.after)
+        end = bisect_right(self._ids, below - 1)
+        found = []
+        room = _PAGE_CHARACTERS
+        after = 0
         for after in self._ids[start : min(start + _PAGE_IDS, end)]:
             info = self.info(after)
             if info is None or (command.family and info.family != command.family):
@@ -258,7 +263,8 @@ class ObjectTable:
             context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
             args, kwargs = self._storable_arguments(record, Call(object_id, "__init__", "", command.args), given)
             context.begin_user_code()
-            cls, others = record.code.cls, [self._objects[other].instance for other in given]
+            cls = record.code.cls
+            others = [self._objects[other].instance for other in given]
             with loop_for(record):
                 record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
             if command.idle_ttl_s is not None:
@@ -297,7 +303,8 @@ class ObjectTable:
         return self._enter(Record(info, code, group, creator=command.creator))
 
     def _enter(self, record: Record) -> Record:
-        info, record.created_ns = record.info, self._effects.wall_ns
+        info = record.info
+        record.created_ns = self._effects.wall_ns
         insort(self._ids, info.object_id)
         self._objects[info.object_id] = record.group.objects[info.object_id] = record
         if info.name is not None:
@@ -323,7 +330,8 @@ class ObjectTable:
 
         The most recently created object is then deleted, and its id is returned.
         """
-        record, last = self._objects[object_id], self._objects[self.next_id - 1]
+        record = self._objects[object_id]
+        last = self._objects[self.next_id - 1]
         # The old instance is discarded, so the group no longer needs the classes that it received in arguments.
         if len(record.group.objects) == 1 and len(last.group.objects) == 1:
             self._set_codes(record.group, last.group.codes)
@@ -483,7 +491,8 @@ class ObjectTable:
         ids: list[int] = []
         args, kwargs = self._storable_arguments(family, command, ids)
         context.begin_user_code()
-        cls, shared = family.code.cls, [self._objects[each].instance for each in ids]
+        cls = family.code.cls
+        shared = [self._objects[each].instance for each in ids]
         blueprint = Blueprint(cls, args, kwargs, shared)
         check(blueprint, by_identity(shared))
         infos = {identity(self._objects[each].instance): self._objects[each].info for each in ids}
@@ -672,7 +681,8 @@ class ObjectTable:
         A value that is opened for good brings its classes into the group, as an argument does. A copy uses the classes
         that the same read has met already, so that equal values compare equal.
         """
-        group, record = self.group(object_id) or Group(), self._objects.get(object_id)
+        group = self.group(object_id) or Group()
+        record = self._objects.get(object_id)
         if for_good or self._met[0] is not executing():
             self._met = executing(), {}
         met = self._met[1]
@@ -838,7 +848,8 @@ class ObjectTable:
 
         Also forget the deleted objects whose instance and primitives are no longer referred to.
         """
-        writer, targets = Writer(self.library, self._effects), self._effects.inbound.of(group)
+        writer = Writer(self.library, self._effects)
+        targets = self._effects.inbound.of(group)
         if group.deleted:
             left = writer.reached_from(group, group.objects, targets)
             for object_id in group.deleted.keys() - left.objects - left.through_primitives:
@@ -877,7 +888,8 @@ class ObjectTable:
         self._deleted.update(dict.fromkeys(joining.deleted, group))
 
     def _set_codes(self, group: Group, codes: Iterable[Code]) -> None:
-        before, group.codes = group.codes, tuple(map(self.library.retain, dict.fromkeys(codes)))
+        before = group.codes
+        group.codes = tuple(map(self.library.retain, dict.fromkeys(codes)))
         for code in before:
             self.library.release(code)
 
@@ -918,7 +930,9 @@ class ObjectTable:
 
 
 def _listed(record: Record) -> ListedObject:
-    info, by, created_s = record.info, record.creator or Creator(), record.created_ns / 1e9 or None
+    info = record.info
+    by = record.creator or Creator()
+    created_s = record.created_ns / 1e9 or None
     return ListedObject(info.object_id, info.name, info.class_name, created_s, job_id_of(by.job), by.file, by.line)
 
 

@@ -94,7 +94,8 @@ class EndedSessions:
 
         If more than ``limit`` sessions are then recorded, forget the oldest.
         """
-        executed, waited = session.acknowledged, Intervals()
+        executed = session.acknowledged
+        waited = Intervals()
         for seq in session.answers:
             executed.add(seq, seq)
         for waiter in session.parked.values():
@@ -202,7 +203,8 @@ class Session:
 
     def acknowledge(self, acks: tuple[tuple[int, int], ...]) -> int:
         """Drop the answers that the client has received. Returns by how many bytes the kept answers shrank."""
-        dropped_bytes, answers = 0, self.answers
+        dropped_bytes = 0
+        answers = self.answers
         for first, last in acks:
             for seq in candidates(answers, first, last):
                 answer = answers.pop(seq, None)
@@ -263,7 +265,9 @@ class Keepers:
         self, objects: list[int], references: list[tuple[Keeper, HandleRef, bool]], jobs: dict[int, str]
     ) -> None:
         """Replace the contents by what ``stored`` has returned, and ``jobs``."""
-        self._of_session, self._on_object, self.jobs = {}, {object_id: {} for object_id in objects}, jobs
+        self._of_session = {}
+        self._on_object = {object_id: {} for object_id in objects}
+        self.jobs = jobs
         for session, reference, is_giving in references:
             self.add(session, (reference,), is_giving=is_giving)
 

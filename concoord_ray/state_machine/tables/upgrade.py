@@ -79,7 +79,9 @@ def upgrade(
             # Retain each code at once, because a later code may use its classes.
             codes.append(library.retain(library.code_for(code_id, pickled)))
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
-        copies, by_id, batches = [], dict(library.by_id), _batches(records, _what_is_alike)
+        copies = []
+        by_id = dict(library.by_id)
+        batches = _batches(records, _what_is_alike)
         for batch in batches:  # The loop may append to the list.
             groups = list(dict.fromkeys(record.group for record in batch))
             rebuild = migrating.rebuild = Rebuild(groups, library, effects, inbound, names, by_id)
@@ -128,10 +130,12 @@ def _migrated(
     """Return a copy of the groups of ``records``, in which these have the new class, and are migrated and checked."""
     migrates = bool(command.migrate) and any(_migrates(record, command) for record in records)
     loaded = rebuild.load_upgraded(records, codes, migrates=migrates)
-    others, n_alarms = by_identity(loaded.instances.values()), len(migrating.alarms)
+    others = by_identity(loaded.instances.values())
+    n_alarms = len(migrating.alarms)
     for record in records:
         object_id = record.info.object_id
-        instance, context = loaded.instances[object_id], CallContext(migrating, 0, 0, "", object_id)
+        instance = loaded.instances[object_id]
+        context = CallContext(migrating, 0, 0, "", object_id)
         mark(object_id, "migrate")
         if type(instance) is Blueprint:
             context.begin_user_code()
@@ -184,7 +188,8 @@ def _obstacle(timer: Timer) -> str:
     if name := removed_method(timer._callback):
         return f"the method {name!r} is gone"
     callback: Any = timer._callback
-    args, keywords = timer._args, {}
+    args = timer._args
+    keywords = {}
     if type(callback) is partial:
         callback, args, keywords = callback.func, (*callback.args, *args), callback.keywords
     try:
@@ -303,7 +308,8 @@ class Rebuild(Reader):
         """Load a copy of the group with new code. The first of ``codes`` has the new class of ``records``."""
         self._codes += codes
         self._code_of.update((record.info.object_id, codes[0]) for record in records)
-        self._replaced, self._migrates = records[0].code.id, migrates
+        self._replaced = records[0].code.id
+        self._migrates = migrates
         self._upgraded = frozenset(self._names)
         return self.load_again()
 
@@ -312,9 +318,11 @@ class Rebuild(Reader):
 
         If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
         """
-        group, data = self.group, self.group.data
+        group = self.group
+        data = self.group.data
         if data is None:
-            writer, drops = Writer(self._library, self._effects), group.frozen is not None
+            writer = Writer(self._library, self._effects)
+            drops = group.frozen is not None
             self._old_targets = self._inbound.of(group)
             data = writer.write(group, self._old_targets, drops=drops)
             self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
@@ -364,11 +372,13 @@ class Rebuild(Reader):
 
     def swap(self, loaded: Loaded) -> None:
         """Replace the group's data and code by those of the copy."""
-        group, library = self.group, self._library
+        group = self.group
+        library = self._library
         for cls in self._table.replacements:
             self._use(cls)
         for each in self._groups:
-            before, each.codes = each.codes, tuple(map(library.retain, self._codes))
+            before = each.codes
+            each.codes = tuple(map(library.retain, self._codes))
             for code in before:
                 library.release(code)
             each.add_installed(package for code in each.codes for package in code.stored.installed)
@@ -427,7 +437,8 @@ class Rebuild(Reader):
 
     def _rebound(self, cls: Any) -> Any:
         """Return the old class ``cls``. If it uses a class that is replaced, return a copy that uses the new class."""
-        pickled, version = ChunkedBytes(), sent_version(cls)
+        pickled = ChunkedBytes()
+        version = sent_version(cls)
         StatePickler(pickled).dump(cls)
         others = {name: each for name, each in self._names.items() if version is None or name != version.full_name}
         table = ClassTable(self._by_id, [others], replaces=True)

@@ -167,7 +167,8 @@ class Code:
 
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
-        self.cls, self.exports = cls, None
+        self.cls = cls
+        self.exports = None
         self.classes = {version_of(each).id: each for each in classes}
         self.names = {version_of(each).full_name: each for each in reversed(self.classes.values())}
         self.names.pop("", None)
@@ -380,7 +381,8 @@ class Parts:
         return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
-        name, kind = _unused(name, self.values), type(value)
+        name = _unused(name, self.values)
+        kind = type(value)
         self.values[name] = value
         if kind in _WRAPPERS:
             self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
@@ -417,7 +419,8 @@ class Parts:
                     self.results |= dict.fromkeys(islice(reversed(self.values), len(self.values) - before), (name, key))
 
     def _add_function(self, name: str, function: FunctionType) -> None:
-        namespace, variables = function.__globals__, variables_of(function)
+        namespace = function.__globals__
+        variables = variables_of(function)
         prefix = f"{namespace.get('__name__')}:"
         if self._is_new(identity(namespace)):
             self.namespaces[_unused(prefix, self.namespaces)] = namespace
@@ -453,7 +456,8 @@ class Exports(Parts):
     def is_current(self, *, in_tables: bool = True) -> bool:
         """Return whether a new search would find the same, perhaps apart from the items of large tables."""
         for is_table in (False, True) if in_tables else (False,):
-            (lengths, contents), (old_lengths, old_contents) = self._read(in_tables=is_table), self._found[is_table]
+            (lengths, contents) = self._read(in_tables=is_table)
+            (old_lengths, old_contents) = self._found[is_table]
             if lengths != old_lengths or not all(map(operator.is_, contents, old_contents)):
                 return False
         return True
@@ -467,7 +471,8 @@ class Exports(Parts):
     @cached_property
     def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
         """The id of the code and the reference, by the identity of each class, function and variable."""
-        code, names = self._code, {identity(each): name for name, each in self._code.all_names().items()}
+        code = self._code
+        names = {identity(each): name for name, each in self._code.all_names().items()}
         found = [
             *((each, ("globals", name)) for name, each in self.namespaces.items()),
             *((each, ("part", name)) for name, each in self.shareable()),

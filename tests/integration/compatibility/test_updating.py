@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.formats.test_older_logs import NEEDS_LOG, contents
+from tests.formats.test_older_saved_state import NEEDS_LOG, contents
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
