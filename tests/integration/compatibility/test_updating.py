@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.formats.test_older_saved_state import NEEDS_LOG, contents
 
 import concoord_ray as concoord
 from concoord_ray.archive.chain import Chain
@@ -18,6 +17,7 @@ from concoord_ray.archive.join_requests import find_offers
 from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.protocol.version_compatibility import RELEASE
+from tests.formats.test_older_saved_state import NEEDS_LOG, contents
 from tests.integration import sides
 from tests.integration.drivers import Driver
 from tests.integration.saved_state.test_two_clusters import await_progress, check_counts
