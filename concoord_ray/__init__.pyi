@@ -1,24 +1,17 @@
 # The public names: the only list of them. ``__init__.py`` reads this file, and imports each name on its first use.
 # No module of the package may have the name of a public object: importing the module would replace that object.
 
-from concoord_ray.api.decorator import ArgumentsIgnored as ArgumentsIgnored
-from concoord_ray.api.decorator import EditedClassWarning as EditedClassWarning
-from concoord_ray.api.decorator import LibraryMismatch as LibraryMismatch
+from concoord_ray.api.backups import backup as backup
+from concoord_ray.api.class_warnings import ArgumentsIgnored as ArgumentsIgnored
+from concoord_ray.api.class_warnings import EditedClassWarning as EditedClassWarning
+from concoord_ray.api.class_warnings import LibraryMismatch as LibraryMismatch
 from concoord_ray.api.decorator import ReplicatedClass as ReplicatedClass
 from concoord_ray.api.decorator import replicated as replicated
-from concoord_ray.api.decorator import upgrade as upgrade
+from concoord_ray.api.deletion import delete as delete
 from concoord_ray.api.determinism import NondeterminismWarning as NondeterminismWarning
 from concoord_ray.api.ensemble import Ensemble as Ensemble
-from concoord_ray.api.ensemble import delete as delete
 from concoord_ray.api.ensemble import flush as flush
-from concoord_ray.api.ensemble import get as get
 from concoord_ray.api.ensemble import init as init
-from concoord_ray.api.ensemble import inspect as inspect
-from concoord_ray.api.ensemble import kill_session as kill_session
-from concoord_ray.api.ensemble import lease as lease
-from concoord_ray.api.ensemble import list_objects as list_objects
-from concoord_ray.api.ensemble import ps as ps
-from concoord_ray.api.ensemble import resume as resume
 from concoord_ray.api.ensemble import shutdown as shutdown
 from concoord_ray.api.ensemble import status as status
 from concoord_ray.api.ensemble import take_over as take_over
@@ -26,11 +19,18 @@ from concoord_ray.api.handle import Handle as Handle
 from concoord_ray.api.handle import Method as Method
 from concoord_ray.api.health import EnsembleStatus as EnsembleStatus
 from concoord_ray.api.health import MemberStatus as MemberStatus
-from concoord_ray.api.recovery import backup as backup
+from concoord_ray.api.inspection import inspect as inspect
+from concoord_ray.api.inspection import ps as ps
+from concoord_ray.api.lookup import get as get
+from concoord_ray.api.lookup import list_objects as list_objects
 from concoord_ray.api.recovery import recover as recover
-from concoord_ray.api.recovery import restore as restore
 from concoord_ray.api.restart_members import restart as restart
+from concoord_ray.api.restoring import restore as restore
+from concoord_ray.api.resuming import resume as resume
+from concoord_ray.api.sessions import kill_session as kill_session
+from concoord_ray.api.sessions import lease as lease
 from concoord_ray.api.shipped import MultiLock as MultiLock
+from concoord_ray.api.upgrading import upgrade as upgrade
 from concoord_ray.errors import ArchiveUnavailable as ArchiveUnavailable
 from concoord_ray.errors import CallCancelled as CallCancelled
 from concoord_ray.errors import CallTimeout as CallTimeout

@@ -1,103 +1,50 @@
-"""Start, inspect, resize and stop ensembles: the functions that users call.
+"""The functions for a whole ensemble: ``init``, ``take_over``, ``status``, ``flush`` and ``shutdown``.
 
-``init`` is idempotent, and several processes may call it at once. They agree on one ``Plan`` (the ensemble's id, secret
-and settings) through ``cluster.gcs``, actors are created only if they do not exist, and one put-if-absent decides
-the first view. So exactly one ensemble results, even if some of these processes die half-way. If the start is abandoned
-meanwhile, each process stops the actors that it has started.
+Each works in three places: in a test's ``testing.local()`` (``stand_in``), through Ray Client (``find_relay``), and on
+the cluster itself. The steps of a start on the cluster are in ``api.starting``.
 """
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
 import functools
 import logging
-import os
-import re
 import time
-import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar, cast, get_origin, overload
+from typing import Any
 
-import msgspec
 import ray
-from msgspec.structs import replace
 
-from concoord_ray.api.deadlocks import find_deadlocks
-from concoord_ray.api.handle import Handle, SpreadHandle
-from concoord_ray.api.health import EnsembleStatus, find_closed_ports, gather_status, notes_on_ray
-from concoord_ray.api.resizing import await_answer, resize, shut_down_error
-from concoord_ray.api.update_from_disks import UpdateFromDisks
+from concoord_ray.api.health import EnsembleStatus, gather_status
+from concoord_ray.api.names import check_name, or_default
+from concoord_ray.api.resizing import resize, shut_down_error
+from concoord_ray.api.starting import start_and_await_leader
 from concoord_ray.archive.ownership import DesiredState
-from concoord_ray.client.call_sites import own_site
-from concoord_ray.client.pagination import all_uses, list_all
-from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import (
-    ask,
-    ask_any,
+    EnsembleConnection,
     check_has_members,
     connection_to,
     detach,
+    find_connection,
     find_relay,
     in_cluster,
     stand_in,
 )
-from concoord_ray.cluster import actors, environment, gcs
-from concoord_ray.cluster.gcs import NameRecord, Plan, Run
-from concoord_ray.cluster.initial_snapshot import retry_missing_code
-from concoord_ray.cluster.members import build, check_disks, destroy
-from concoord_ray.cluster.settings import check_agreement, config_of, for_restart, switch, variable_of, with_environment
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster.settings import (
+    check_implicit_start,
+    config_of,
+    with_environment,
+)
 from concoord_ray.config import Config
-from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.handover import desired_state
-from concoord_ray.handover.controller import first_run
-from concoord_ray.handover.driver_exit import watch_exit
 from concoord_ray.handover.flush import await_archive
-from concoord_ray.handover.observer import find_stopped
-from concoord_ray.protocol.commands import (
-    Command,
-    Delete,
-    DescribeObject,
-    DiscardCalls,
-    EndSession,
-    LinkShards,
-    ListObjects,
-    ListUses,
-    ListWaits,
-    Lookup,
-    ObjectInfo,
-    Resume,
-)
-from concoord_ray.protocol.family_keys import other_list
-from concoord_ray.protocol.fencing_tokens import next_generation
-from concoord_ray.protocol.lineage import are_related
-from concoord_ray.protocol.reports import (
-    ListedObject,
-    ObjectReport,
-    SessionUses,
-    Uses,
-    decode_report,
-    decode_session_uses,
-    decode_uses,
-    decode_wait_graph,
-)
-from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.ray_private.worker import is_forked, is_worker
-from concoord_ray.runtime.methods import OnClass, method_flags
-from concoord_ray.runtime.typed import Family, Typed
+from concoord_ray.ray_private.worker import is_forked
 
 logger = logging.getLogger(__name__)
-
-#: How long ``keyed`` waits for a recovered ensemble to say whether it still has its shard.
-_LOOK_FOR_SHARD_S = 2.0
-
-T = TypeVar("T")
-
-_LOOK_AGAIN_S = 0.1
-#: After waiting this long for a leader, ``init`` logs why there is none.
-_LEADERLESS_S = 10.0
-_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class Ensemble:
@@ -169,11 +116,11 @@ class Ensemble:
 
     def _own_plan(self) -> Plan | None:
         """Return the plan of this object's run, or of the one that has succeeded it; None after a shutdown."""
-        plan = _find_plan(self.name)
+        plan = current_plan(self.name)
         return plan if plan is not None and plan.first_run_id == self._run_id else None
 
 
-def _find_plan(name: str) -> Plan | None:
+def current_plan(name: str) -> Plan | None:
     """Return the plan of the run that has this name now, on Ray or in ``testing.local()``."""
     if (local := stand_in()) is not None:
         return local.running[name].plan if name in local.running else None
@@ -290,154 +237,7 @@ def start_or_attach(
         started = relay.run(start_or_attach, name, given, defaults, timeout_s, desired)
         connection_to(name, started.id).client.wait_until_open(timeout_s)
         return started
-    until_s = time.monotonic() + timeout_s
-    is_start = gcs.find_plan(name) is None
-    while True:
-        if (plan := _start(name, config, given, desired, until_s)) is None:
-            continue
-        try:
-            _await_leader(plan, until_s)
-        except (NoSuchObject, QuorumLost, SessionExpired):
-            if gcs.find_current(plan) is None or gcs.find_for_clients(plan) is not None:
-                raise  # Otherwise the owner was lost meanwhile, and this cluster has gone on to a new ensemble.
-        else:
-            if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
-                _warn_once(run.way_back)
-            for note in (*notes_on_ray(), *(find_closed_ports(plan) if is_start else ())):
-                _warn_once(note)
-            if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
-                retry_missing_code(connection_to(name).client)
-            return Ensemble(plan)
-
-
-@functools.cache
-def _warn_once(text: str) -> None:
-    logger.warning("%s", text)
-
-
-def _start(
-    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
-) -> Plan | None:
-    """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
-
-    Return None if the caller has to look again: the run was stopped meanwhile, or another release is still starting it.
-    """
-    by_default = DesiredState.CALL if switch("takeover") is False else None
-    while True:
-        held = _await_end(name, until_s)
-        update = None
-        if (run := held.run) is not None:
-            check_agreement(run, given)
-        elif (run := _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)) is None:
-            continue
-        elif run.release != RELEASE:  # It was found on the disks.
-            update = UpdateFromDisks(run.plan, until_s)
-            run = update.run
-        if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
-            what = "take_over()" if desired is DesiredState.OWN else "takeover=False"
-            raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
-        if held.run is not None or gcs.propose(run, held):  # Else another process was faster.
-            break
-    plan = run.plan
-    is_ours = held.run is None
-    if run.release != RELEASE:
-        return _attach_to_other_release(run, desired, until_s)
-    if run.ownership is not None:
-        watch_exit()
-        return desired_state.settle(plan, desired or by_default, until_s, is_ours=is_ours)
-    if gcs.is_running(plan):
-        environment.reconciler_of(plan, until_s)
-        return plan
-    try:
-        if update is None:
-            build(plan, until_s)
-        else:
-            update.build(until_s)
-    except BaseException:
-        if is_ours and gcs.give_up(plan):  # False if another process has completed the start.
-            destroy(plan)
-        raise
-    return plan
-
-
-def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: float) -> Plan | None:
-    """Like ``_start``, for a run that only the processes of its own release may start or change."""
-    if (desired is DesiredState.OWN and run.is_guest) or (desired is DesiredState.STAND_BY and not run.has_members):
-        gcs.check_own_release(run.plan.name, "Taking over")
-    if run.phase is gcs.Phase.RUNNING or run.is_guest:
-        return run.plan
-    if time.monotonic() > until_s:
-        gcs.check_own_release(run.plan.name, "Another process has begun a start, and finishing it")
-    time.sleep(_LOOK_AGAIN_S)
-    return None
-
-
-def _await_leader(plan: Plan, until_s: float) -> None:
-    """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
-    client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
-    logged = ""
-    faults: dict[actors.Key, str] = {}
-    while True:
-        left_s = until_s - time.monotonic()
-        patience_s = min(_LEADERLESS_S, max(1.0, left_s))
-        try:
-            client.wait_until_open(patience_s)
-            await_answer(client, patience_s)
-        except QuorumLost as error:
-            members = [] if gcs.is_guest(plan) else actors.members_of(plan)
-            faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
-            check_disks(plan, members, faults)
-            if closed := find_closed_ports(plan):
-                raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None
-            if left_s <= _LEADERLESS_S or client.is_gone:
-                raise
-            if str(error) != logged:
-                logged = str(error)
-                logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), logged)
-            time.sleep(_LOOK_AGAIN_S)
-        else:
-            return
-
-
-def _first_run(
-    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float
-) -> Run | None:
-    """Return the run to start, or None if another process has started one meanwhile.
-
-    Without an archive, its state comes from the nodes' disks, or else it is empty.
-    """
-    if config.archive:
-        return first_run(name, config, given, desired, until_s)
-    if (run := find_stopped(name, config, until_s)) is None:
-        return Run(Plan(name, uuid.uuid4().hex, gcs.new_secret(), config, next_generation(time.time())))
-    run = for_restart(run, given)
-    if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
-        return first_run(name, run.plan.config, given, desired, until_s)
-    if run.has_ended:
-        raise ConfigurationError(
-            f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "
-            f"archive=. To go on without it, call concoord.recover({name!r}, storage=..., archive='')."
-        )
-    return run
-
-
-def _await_end(name: str, until_s: float) -> NameRecord:
-    """Return the GCS record for an ensemble's name. If that ensemble is being stopped, first wait until it is gone."""
-    while (held := gcs.find_record(name)).is_ending or (held.run is not None and held.run.is_leaving):
-        if time.monotonic() > until_s:
-            rescued = None if held.plan is None else held.plan.rescued
-            if rescued is not None:
-                raise ConfigurationError(
-                    f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
-                    f"{rescued}. If whoever recovers it has died, call concoord.recover({name!r}) there; or "
-                    f"concoord.shutdown({name!r}), if that state is not needed."
-                )
-            raise ConfigurationError(
-                f"The ensemble {name!r} is being stopped, and is not gone yet. If whoever stops it has died, call "
-                f"concoord.shutdown({name!r}) again."
-            )
-        time.sleep(_LOOK_AGAIN_S)
-    return held
+    return Ensemble(start_and_await_leader(name, config, given, desired, time.monotonic() + timeout_s))
 
 
 def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float = 120.0) -> None:
@@ -460,7 +260,7 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     Raises OtherVersion if the ensemble has another release of this package than this process.
     """
     name = or_default(name)
-    if (plan := _find_plan(name)) is not None:
+    if (plan := current_plan(name)) is not None:
         _shut_down(plan, force=force, timeout_s=timeout_s)
     elif stand_in() is None:
         detach(name)
@@ -499,339 +299,55 @@ def status(name: str | None = None) -> EnsembleStatus:
     """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then."""
     check_has_members("status()")
     name = or_default(name)
-    plan = _find_plan(name)
+    plan = current_plan(name)
     if plan is None:
         connection_to(name)  # Raises an error that says why there is none.
         raise ConfigurationError(f"There is no ensemble called {name!r}.")
     return gather_status(plan)
 
 
-@overload
-def get(name: str, *, namespace: str | None = None, ensemble: str | None = None) -> Handle[Any]: ...
+def attach_or_init(ensemble: str) -> EnsembleConnection:
+    """Return this process's ``EnsembleConnection`` (its client and the ensemble's description) for the named ensemble.
 
-
-@overload
-def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str | None = None) -> T: ...
-
-
-def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
-    """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry.
-
-    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to the options in
-    the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
-    ``cls``.
+    If there is no such ensemble, start it with the settings in the ``CONCOORD_*`` environment variables.
     """
-    cls = get_origin(cls) or cls
-    if cls is not None and not isinstance(cls, type):
-        raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
-    of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
-    name = full_name(name, namespace or of_class.get("namespace"))
-    connection, info = ask_any(ensembles_in(ensemble or of_class.get("ensemble")), Lookup(name))
-    if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
-        raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
-    return Handle(connection.plan.name, connection.plan.ensemble, info if info.shards else linked(info))
+    found = find_connection(ensemble)
+    if found is None and not ray.is_initialized():
+        ray.init()  # The cluster that this connects to may have the ensemble.
+        found = find_connection(ensemble)
+    if found is None:
+        check_implicit_start(ensemble)
+        if (relay := find_relay()) is not None:
+            relay.run(check_implicit_start, ensemble)
+        init(ensemble)
+        found = connection_to(ensemble)
+    return found
 
 
-def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
-    """Return the handle of an object that is given by name, id or handle."""
-    if type(target) is int:
-        connection, info = ask(or_default(ensemble), Lookup("", _positive(target)))
-        return Handle(connection.plan.name, connection.plan.ensemble, info)
-    return target if isinstance(target, Handle) else get(target, namespace=namespace, ensemble=ensemble)
+def has_ray() -> bool:
+    """Return whether this process may call Ray. A test's local ensemble has none, and a forked child must not."""
+    return stand_in() is None and not is_forked()
 
 
-def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
-    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry.
-
-    The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
-    """
-    prefix = name_prefix(namespace)
-    found = list_all(_reader(ensemble), ListObjects())
-    return [name.removeprefix(prefix) for _, name in found if name.startswith(prefix)]
-
-
-def list_details(ensemble: str | None = None) -> list[ListedObject]:
-    """Return a row for every object, with or without a name, in order of creation."""
-    found = list_all(_reader(ensemble), ListObjects(unnamed=True, details=True))
-    return [msgspec.convert(row, ListedObject) for _, row in found]
-
-
-def _reader(ensemble: str | None) -> Callable[[Command], Any]:
-    return lambda command: ask(or_default(ensemble), command)[1]
-
-
-def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
-    """Return who holds what in the ensemble, since when, who waits for it, and which callers are in a deadlock.
-
-    Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
-    holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect
-    ``deadlocks``. This takes a cheap read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
-    """
-    uses = all_uses(_reader(ensemble), ListUses(_positive(limit)), decode_uses)
-    if not uses.n_waiting:
-        return uses
-    graph = decode_wait_graph(ask(or_default(ensemble), ListWaits())[1])
-    return dataclasses.replace(
-        uses, deadlocks=find_deadlocks(graph.contended), may_miss_deadlocks=not graph.is_complete
-    )
-
-
-def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
-    """Return what one session holds and waits for, as ``ps`` does. Raises ConfigurationError if it does not exist."""
-    return all_uses(_reader(ensemble), ListUses(_positive(limit), _positive(session)), decode_session_uses)
-
-
-def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
-    """Return a report on one object: its class, methods, repr and size, its holders, waiters and deadlocks.
-
-    In place of a name it takes an id, as ``concoord ls --all`` shows them. The object's ``__repr__`` runs on the
-    leader, as a ``@readonly`` method does. Raises NoSuchObject if there is no such object. Linearizable, safe to retry.
-    """
-    name, object_id = ("", _positive(name)) if type(name) is int else (checked_object_name(name), 0)
-    question = DescribeObject(name, _positive(limit), object_id)
-    report = decode_report(ask(or_default(ensemble), question, about=ObjectInfo(object_id, name, "", {}))[1])
-    if not report.use.n_holders:
-        return report
-    found = find_deadlocks(decode_wait_graph(ask(or_default(ensemble), ListWaits())[1]).contended)
-    own = (each for each in found if any(use.object_id == report.info.object_id for use in each.objects))
-    return dataclasses.replace(report, deadlocks=tuple(own))
-
-
-def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
-    """End a session as if its process had died, and return what the session held and waited for.
-
-    ``session`` is the number that ``ps`` shows. Everything that the session held is released at once, and granted to
-    waiting calls. The process itself keeps running: its waiting calls, or else its next call, fail with SessionExpired,
-    and the call after that opens a new session. Until then only a fencing token keeps the process from writing as if it
-    still held a lock. Raises ConfigurationError if there is no such session.
-    """
-    return decode_session_uses(
-        ask(or_default(ensemble), EndSession(_positive(session), _positive(limit), own_site()), readonly=False)[1]
-    )
-
-
-def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager that extends this process's lease to ``seconds`` for the duration of the block.
-
-    The process may then be silent for that long without losing its locks. Use it around a native call that holds the
-    GIL for longer than ``session_ttl_s``. If the process hangs or its node is lost meanwhile, other processes wait that
-    long for its locks. If blocks overlap, the longest lease applies. A lease never shortens ``session_ttl_s``.
-    """
-    if type(seconds) not in (int, float) or not 0 < seconds <= 1e9:
-        raise ConfigurationError(f"lease({seconds!r}): give a positive number of seconds, at most 1e9.")
-    return connection_to(or_default(ensemble)).client.lease(seconds)
-
-
-def _positive(number: Any) -> int:
-    if not isinstance(number, int) or not 0 < number < 1 << 63:
-        raise ConfigurationError(f"{number!r}: give a whole number above zero.")
-    return number
-
-
-def _present_id(handle: Handle[Any]) -> int | None:
-    """Return the id of a handle's object. For a key, ask the ensemble, and return None if the key has no object now."""
-    info = handle.concoord_info()
-    client = handle.concoord_connection().client
-    if not info.key_text:
-        return info.object_id
-    handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
-    with contextlib.suppress(NoSuchObject):
-        found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
-        return found.object_id if found.family == info.family else None
-    return None
-
-
-def delete(
-    target: str | int | Handle[Any] | Typed | Family[Any],
-    *,
-    force: bool = False,
-    namespace: str | None = None,
-    ensemble: str | None = None,
-) -> None:
-    """Delete an object, given by name, id or handle. Waiting and later calls to it fail with NoSuchObject.
-
-    Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
-    same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with
-    GrantLost. Raises NoSuchObject if there is no such object.
-
-    A family is deleted with the objects of all its keys. After ``delete(family[key])`` the key's next call creates a
-    new object, and it is no error if the key had none. A key that is held cannot be deleted even with ``force``, since
-    its holder's release would reach the new object.
-    """
-    handle = handle_of(target, ensemble, namespace)
-    if handle.concoord_info().is_family and handle.concoord_ensemble_name() in handle.concoord_info().ensembles:
-        _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=bool(force))
-        return
-    if (object_id := _present_id(handle)) is None:
-        return
+@contextmanager
+def advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
+    """Say what to do if the block's class needs a library that the members of another cluster lack."""
     try:
-        deletion = Delete(object_id, bool(force), site=own_site())
-        handle.concoord_connection().client.call(deletion, about=handle.concoord_info())
-    except NoSuchObject:
-        if not handle.concoord_info().key_text:  # Otherwise the key's object has gone meanwhile.
-            raise
-
-
-def _delete_shards(family: ObjectInfo, own: str, *, force: bool) -> None:
-    """Close all shards of a family, and only then free its name. That in ``own`` goes last, for a repeat to find."""
-
-    def send(name: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
-        with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
-            connection, info = ask(name, Lookup(family.name or ""))
-            if info.ensembles == family.ensembles and (is_trial or keeps_name or info.is_closed):
-                connection.client.call(Delete(info.object_id, force, is_trial, keeps_name, own_site()))
-
-    what = f"delete() of {family.name!r}"
-    in_each(f"{what} has changed nothing: its check", family.ensembles, functools.partial(send, is_trial=True))
-    in_each(what, family.ensembles, functools.partial(send, keeps_name=True))
-    in_each(what, family.ensembles, send, last=own)
-
-
-def resume(
-    target: str | Handle[Any] | Typed | Family[Any], *, discard_calls: bool = False, ensemble: str | None = None
-) -> Handle[Any]:
-    """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
-
-    The object continues with the same code from its last good state. That is the state before the faulty call.
-    Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
-
-    If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
-    calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
-
-    Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
-    """
-    handle = handle_of(target, ensemble)
-    if isinstance(handle, SpreadHandle):
-        handle.concoord_in_each("resume", functools.partial(resume, discard_calls=discard_calls))
-        return handle
-    client = handle.concoord_connection().client
-    object_id = _present_id(handle)
-    if object_id is None:
-        return handle
-    if discard_calls and (count := client.call(DiscardCalls(object_id))):
-        logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
-    client.call(Resume(object_id, own_site()))
-    return handle
-
-
-def or_default(name: str | None = None) -> str:
-    """Return ``name``, or the name of the default ensemble if ``name`` is None."""
-    if name is not None:
-        return name
-    of_job = _find_job_default() if is_worker() and not is_forked() and _may_be_in_test() else None
-    return of_job or os.environ.get(variable_of("ensemble")) or "default"
-
-
-def ensembles_in(option: Any) -> tuple[str, ...]:
-    """Return the names in the option ``ensemble``, which may be None, a name or a list. Raises ConfigurationError."""
-    if option is None or isinstance(option, str):
-        return (or_default(option),)
-    for name in option if isinstance(option, Sequence) else ():
-        check_name(name)
-    if not isinstance(option, Sequence) or not 0 < len(option) == len(set(option)):
-        raise ConfigurationError(f"ensemble={option!r}: give a name, or a list of different names.")
-    return tuple(option)
-
-
-def find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
-    """Return an ensemble that knows all shards of a family, or refuses this list. None if shards may be missing."""
-    try:
-        connection, info = ask_any(ensembles, Lookup(name))
-    except (ConfigurationError, NoSuchObject):
-        return None
-    is_complete = info.shards and (is_forked() or not any(map(_is_lost, info.ensembles, info.shards)))
-    return connection.plan.name if is_complete or info.ensembles != ensembles else None
-
-
-def _is_lost(name: str, shard: tuple[str, int]) -> bool:
-    """Return whether the ensemble ``name`` is known to have been made anew, or recovered without this shard."""
-    plan = _find_plan(name)
-    if plan is None or plan.ensemble == shard[0]:
-        return False
-    try:
-        ask(name, Lookup("", shard[1]), timeout_s=_LOOK_FOR_SHARD_S)
-    except ConcoordError as error:  # An ensemble that does not answer must stop only its own keys.
-        return isinstance(error, NoSuchObject)
-    return not are_related(plan.ensemble, shard[0])
-
-
-def check_list(name: str, ensembles: tuple[str, ...]) -> None:
-    """Raise ConfigurationError if a family with this name has another list, which overlaps with ``ensembles``.
-
-    An ensemble that has lost its state cannot refuse that itself. So ``note_list`` tells the GCS which others to ask.
-    """
-    ours = set(ensembles)
-    for spread in gcs.find_spreads(name):
-        if ours.isdisjoint(spread.ensembles) or ours == set(spread.ensembles):
-            continue
-        running = list(filter(_find_plan, spread.ensembles))
-        for other in sorted(running, key=lambda each: each not in ours):
-            with contextlib.suppress(NoSuchObject):
-                if (info := ask(other, Lookup(name))[1]).shards and list(info.ensembles) == spread.ensembles:
-                    raise other_list(name, info.ensembles, ensembles if len(ours) > 1 else ())
-        if stopped := [each for each in spread.durable if each not in running]:
-            raise ConfigurationError(
-                f"The family {name!r} was created for {spread.ensembles}, a list that cannot be changed. If you have "
-                f"deleted it, start {stopped} once more to confirm that. Else give the same ensemble=, or another name."
+        yield
+    except ImportError as error:
+        run = gcs.find_current(connection.plan) if has_ray() else None
+        if run is not None and run.is_guest:
+            error.msg = (
+                f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "
+                f"cluster has what they lack, move the ensemble here with concoord.take_over(), or with 'concoord init "
+                f"--take-over'."
             )
-        gcs.mark_spread(name, spread, is_spread=False)
+            error.args = (error.msg,)
+        raise
 
 
-def note_list(name: str, ensembles: tuple[str, ...]) -> None:
-    """Record for ``check_list`` that a family spreads over these ensembles."""
-    plans = filter(None, map(_find_plan, ensembles))
-    durable = [plan.name for plan in plans if plan.config.storage or plan.config.archive]
-    gcs.mark_spread(name, gcs.Spread(list(ensembles), durable), is_spread=True)
-
-
-def linked(family: ObjectInfo) -> ObjectInfo:
-    """Tell each shard of a family where all are, and return it with these ``shards``; unchanged if one is missing."""
-    with contextlib.suppress(ConfigurationError, NoSuchObject):
-        found = {name: ask(name, Lookup(family.name or "")) for name in family.ensembles}
-        if all(info.ensembles == family.ensembles for _, info in found.values()):
-            shards = tuple((connection.plan.ensemble, info.object_id) for connection, info in found.values())
-            for _, (connection, info) in sorted(found.items()):
-                connection.client.call(LinkShards(info.object_id, shards))
-            return replace(family, shards=shards)
-    return family
-
-
-def _find_job_default() -> str | None:
-    """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
-    return gcs.find_job_default(ray.get_runtime_context().get_job_id())
-
-
-@functools.cache
-def _may_be_in_test() -> bool:
-    return "PYTEST_VERSION" in os.environ or _find_job_default() is not None
-
-
-def name_prefix(namespace: Any) -> str:
-    """Return the prefix of the full names in a namespace, "namespace/". Raises ConfigurationError."""
-    if namespace is not None and (not isinstance(namespace, str) or not namespace or "/" in namespace):
-        raise ConfigurationError(f"namespace={namespace!r}: give a string that is not empty and has no '/', or None.")
-    return "" if namespace is None else checked_object_name(f"{namespace}/")
-
-
-def full_name(name: Any, namespace: Any) -> str:
-    """Return an object's name with the prefix "namespace/", which is added if missing. Raises ConfigurationError."""
-    prefix = name_prefix(namespace)
-    return prefix + checked_object_name(name).removeprefix(prefix)
-
-
-def check_name(name: Any) -> None:
-    """Raise ConfigurationError unless ``name`` is a valid name for an ensemble."""
-    if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):  # It becomes a part of paths.
-        text = "use 1 to 64 letters, digits, dots, dashes and underscores, but not '.' or '..'"
-        raise ConfigurationError(f"name={name!r}: {text}.")
-
-
-def checked_object_name(name: Any) -> str:
-    """Return ``name``. Raises ConfigurationError unless it is a valid name for an object."""
-    if not name or not isinstance(name, str):
-        raise ConfigurationError(f"name={name!r}: an object's name is a string with at least one character.")
-    try:
-        name.encode()
-    except UnicodeEncodeError as error:
-        raise ConfigurationError(f"name={name!r}: this string cannot be encoded as UTF-8: {error}.") from error
-    return name
+def current_run(plan: Plan) -> Run:
+    """Return the run that has this cluster's members now. A connection has the plan of the run in which it began."""
+    if (run := gcs.find_current(plan)) is None:
+        raise shut_down_error(plan.name)
+    return run

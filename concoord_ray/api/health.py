@@ -4,38 +4,43 @@ from __future__ import annotations
 
 import dataclasses
 import time
-from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
+from concoord_ray.api.closed_ports import closed_port_warnings, find_unreached
+from concoord_ray.api.status_warnings import (
+    archive_notes,
+    clock_notes,
+    divergence_texts,
+    memory_warnings,
+    notes_on_ray,
+    release_warnings,
+    slow_link_notes,
+    slow_method_notes,
+    stall_warnings,
+    starvation_notes,
+)
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.client_on_ray.ensemble_connection import connection_to, connections, find_relay
+from concoord_ray.client.client import Client
+from concoord_ray.client_on_ray.ensemble_connection import connection_to, find_relay
 from concoord_ray.cluster import actors, archive_requests, gcs, placement
 from concoord_ray.cluster.gcs import Plan, Run
-from concoord_ray.cluster.placement import Layout, Observed
-from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
+from concoord_ray.cluster.placement import Observed
+from concoord_ray.errors import CallTimeout, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
-from concoord_ray.protocol.commands import Quarantine
+from concoord_ray.protocol.commands import Lookup, Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad, Sizes
 from concoord_ray.protocol.reports import with_defaults_for_old_pickles
-from concoord_ray.ray_private.self_test import untested_release
 from concoord_ray.roles.limit_warnings import limit_warnings
-from concoord_ray.roles.member_directory import ArchiveReport, MemberReport, gateway_index
-from concoord_ray.roles.slow_log import advice_on
+from concoord_ray.roles.member_directory import MemberReport, gateway_index
 
 _LOOK_AGAIN_S = 0.1
 #: How long the status waits for the members' answers while some are starved of CPU.
 _STARVED_TIMEOUT_S = 10.0
 #: How much longer the status waits for a silent replica, if no other says that it leads.
 _LATE_LEADER_S = 4.0
-#: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
-_NOTED_SHARE = 0.1
 #: How long the status of a guest waits for the other cluster's directory.
 _DIRECTORY_TIMEOUT_S = 3.0
-#: The port of a running member counts as closed when it has not answered for this long.
-_CLOSED_AFTER_S = 4.0
-#: If the port is open after all, a further attempt has succeeded within this time.
-_NEXT_ATTEMPT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +153,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     layout = gcs.find_layout(plan)
     nodes = actors.find_nodes()
     run = gcs.find_run(plan)
-    starved = [] if run is None else _starvation_notes(run, nodes)
+    starved = [] if run is None else starvation_notes(run, nodes)
     timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
     reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
     replicas = [member for member in layout.members(plan.config) if member[0] is Role.REPLICA]
@@ -156,7 +161,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     if is_any_silent and not any(report.is_leader for report in reports.values()):  # The leader may just be late.
         reports |= actors.find_leader(plan, replicas, _LATE_LEADER_S)
     own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
-    own = dataclasses.replace(own, warnings=(*_closed_ports(_unreached(plan, reports.values())), *own.warnings))
+    own = dataclasses.replace(
+        own, warnings=(*closed_port_warnings(find_unreached(plan, reports.values())), *own.warnings)
+    )
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         own = _status_of_guest(run, own)
@@ -164,81 +171,6 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         own = dataclasses.replace(own, notes=(*own.notes, run.obstacle))
     way_back = [run.way_back] if run is not None and run.way_back else []
     return dataclasses.replace(own, notes=(*own.notes, *way_back, *starved, *notes_on_ray()))
-
-
-def find_closed_ports(plan: Plan) -> list[str]:
-    """Return warnings about running members that other members, or this process, cannot connect to.
-
-    Attempts to connect that are under way are waited for, which takes some seconds only if a port is closed. So is the
-    attempt after a failed one, since the process that dialed may have been paused, or the member just restarted.
-    """
-    until_s = time.monotonic() + 2 * HANDSHAKE_TIMEOUT_S
-    while True:
-        members = [] if gcs.is_guest(plan) else actors.members_of(plan)
-        unreached = list(_unreached(plan, actors.describe(plan, members).reports.values()))
-        closed = _closed_ports(unreached)
-        if not unreached or time.monotonic() > until_s:
-            return closed
-        if closed:
-            until_s = min(until_s, time.monotonic() + _NEXT_ATTEMPT_S)
-        time.sleep(_LOOK_AGAIN_S)
-
-
-def _unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[tuple[str, MemberReport, float]]:
-    """Yield who waits for a running member's port to answer, that member's report, and for how many seconds."""
-    running = {(each.member, each.address): each for each in reports}
-    dialers = [(f"node {each.node_id:.8} ({each.address.host})", each.unreached) for each in reports]
-    for connection in connections():
-        if connection.plan.ensemble == plan.ensemble and connection.is_usable():
-            own = connection.client.tracker.messenger.peers.unreached()
-            dialers.append((f"this process on node {connection.node_id:.8}", own))
-    for source, unreached in dialers:
-        for member, address, for_s in unreached:
-            if (member, address) in running:
-                yield source, running[member, address], for_s
-
-
-def _closed_ports(unreached: Iterable[tuple[str, MemberReport, float]]) -> list[str]:
-    """Return a warning for each node that has running members whose ports have long not answered."""
-    nodes: dict[str, tuple[set[str], set[str]]] = {}
-    for source, target, for_s in unreached:
-        if for_s >= _CLOSED_AFTER_S:
-            sources, ports = nodes.setdefault(f"node {target.node_id:.8} ({target.address.host})", (set(), set()))
-            sources.add(source)
-            ports.add(f"port {target.address.port} ({target.member.role} {target.member.index})")
-    return [
-        f"{node} cannot be reached at {', '.join(sorted(ports))} from {', '.join(sorted(sources))}, although Ray "
-        f"reaches it. Open the ports, or give others as ports=(low, high) to restart(), or to a first init()."
-        for node, (sources, ports) in sorted(nodes.items())
-    ]
-
-
-def notes_on_ray() -> list[str]:
-    """Return texts that say what no longer holds with this cluster's Ray, and whether it is newer than the tested ones.
-
-    In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
-    """
-    return [*untested_release(), *gcs.find_losses()]
-
-
-def _starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
-    """Return a note for each live node on which members are starved of CPU, with the remedy."""
-    layout = run.layout or Layout.first(run.plan.config)
-    names = dict[gcs.Starved, list[str]]()
-    for role, index, starved in sorted(run.starved, key=lambda each: each[:2]):
-        is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
-        if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
-            names.setdefault(starved, []).append(f"{role} {index}" if is_there else "the gateway")
-    notes = []
-    for starved, members in names.items():
-        remedy = "Run less on that node, or choose other nodes with label_selector."
-        if starved.niceness > 0:
-            remedy = (
-                f"They run at niceness {starved.niceness}, and may not change that. Set RAY_worker_niceness=0 where "
-                f"Ray starts, or in the env_vars of concoord.init(runtime_env=...)."
-            )
-        notes.append(f"Other processes on node {starved.node_id:.8} starve {', '.join(members)} of CPU. {remedy}")
-    return notes
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
@@ -307,22 +239,22 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         tolerates_domain_failures=max(0, seen.tolerance().domains) if seen.config.failure_domain else None,
         warnings=(
             *placement.warnings_of(seen),
-            *_memory_warnings(reports.values()),
-            *_stalls(reports.values()),
-            *_mixed_releases(reports.values()),
+            *memory_warnings(reports.values()),
+            *stall_warnings(reports.values()),
+            *release_warnings(reports.values()),
             *(near_limits := limit_warnings(reports.values(), plan.config)),
-            *(drifting := _divergences(furthest, are_warnings=True)),
+            *(drifting := divergence_texts(furthest, are_warnings=True)),
         ),
         stays_on_head=seen.stays_on_head,
         nodes_kept_alive=tuple(seen.nodes_kept_alive),
         notes=(
             *placement.notes_of(seen),
-            *_slow_methods(load),
-            *_archive_notes(archive),
-            *_divergences(furthest, are_warnings=False),
-            *_clock_notes(reports.values()),
+            *slow_method_notes(load),
+            *archive_notes(archive),
+            *divergence_texts(furthest, are_warnings=False),
+            *clock_notes(reports.values()),
             *dict.fromkeys(text for report in reports.values() for text in report.pickling_warnings),
-            *_slow_links(reports.values()),
+            *slow_link_notes(reports.values()),
         ),
         load=load,
         near_limits=near_limits,
@@ -332,72 +264,6 @@ def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found:
         release=None if furthest is None else furthest.release,
         callers={} if furthest is None else furthest.callers,
     )
-
-
-def _mixed_releases(reports: Iterable[MemberReport]) -> list[str]:
-    """Return a warning if Ray has restarted a member with a package that was updated on its node meanwhile."""
-    releases = sorted({each.release for each in reports if each.member.role is not Role.GATEWAY})
-    text = f"Members have the releases {' and '.join(releases)}, and refuse each other. Call concoord.restart()."
-    return [text] if len(releases) > 1 else []
-
-
-def _archive_notes(report: ArchiveReport | None) -> list[str]:
-    """Return the texts for ``EnsembleStatus.notes`` about an archive that is behind or failing, or a run that ends.
-
-    They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
-    """
-    if report is not None and report.is_ending:
-        ending = report.fenced or "This run serves no more calls: it hands over to the archive."
-        return [f"{ending} {report.error}".strip()]
-    if report is None or not (report.error or report.is_late):
-        return []
-    return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
-
-
-def _divergences(report: MemberReport | None, *, are_warnings: bool) -> tuple[str, ...]:
-    """Return the warnings, or the notes, about objects that have differed between the replicas."""
-    notes = () if report is None else report.divergences
-    return tuple(note.text for note in notes if note.is_warning == are_warnings)
-
-
-def _clock_notes(reports: Iterable[MemberReport]) -> list[str]:
-    """Return a note for each replica that has lately seen wall time jump while it led."""
-    return [
-        f"The leader's clock has jumped {'; then '.join(each.clock_jumps)}. concoord.now() has followed it, and timers "
-        f"and ttls are not affected. Check that the nodes' clocks are synchronized."
-        for each in reports
-        if each.clock_jumps
-    ]
-
-
-def _slow_links(reports: Iterable[MemberReport]) -> list[str]:
-    return [
-        f"Replica {each.member.index} on node {each.node_id:.8} ({each.address.host}) has a slow link: "
-        f"{each.slow_link}. {'It leads, so all calls wait for it' if each.is_leader else 'It no longer leads'}."
-        for each in reports
-        if each.slow_link
-    ]
-
-
-def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
-    short = sorted((each.member.index, each.memory_warning) for each in reports if each.memory_warning)
-    return [f"Replica {index} is short of memory: {warning}" for index, warning in short]
-
-
-def _stalls(reports: Collection[MemberReport]) -> list[str]:
-    """Return a warning for each replica whose executor is stuck at a slot that another replica has executed."""
-    furthest = max((each.applied_slot for each in reports), default=0)
-    return [
-        f"The executor of replica {each.member.index}, a child of process {each.pid}, is stuck at slot "
-        f"{each.stuck_slot}, which another replica has passed. If it stays so, it is replaced."
-        for each in reports
-        if each.stuck_slot is not None and each.stuck_slot < furthest
-    ]
-
-
-def _slow_methods(load: ExecutorLoad) -> list[str]:
-    slow = [each for each in load.methods if each.longest_s and each.share >= _NOTED_SHARE]
-    return [f"{each.method} is slow, up to {each.longest_s:.2f} s a call. {advice_on(each.method)}" for each in slow]
 
 
 def _member_status(
@@ -439,3 +305,14 @@ def _is_in(role: Role, index: int, view: View | None) -> bool:
     if role is Role.REPLICA:
         return view is not None and index in view.replicas
     return _named(role, index, view) is not None
+
+
+def await_answer(client: Client, timeout_s: float) -> None:
+    """Wait until a leader with a majority answers a read. Raises QuorumLost."""
+    try:
+        client.call(Lookup(""), readonly=True, timeout_s=timeout_s)
+    except (NoSuchObject, SessionExpired):  # These are answers: no object has this name.
+        if client.is_gone:
+            raise
+    except CallTimeout as error:
+        raise QuorumLost(f"The ensemble {client.boot.name!r} does not answer. {error}") from error

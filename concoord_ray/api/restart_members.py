@@ -30,8 +30,9 @@ from typing import Any
 import ray
 from msgspec.structs import asdict, replace
 
-from concoord_ray.api.ensemble import Ensemble, or_default
-from concoord_ray.api.resizing import await_answer
+from concoord_ray.api.ensemble import Ensemble
+from concoord_ray.api.health import await_answer
+from concoord_ray.api.names import or_default
 from concoord_ray.archive import ownership
 from concoord_ray.archive.manifest import Successor
 from concoord_ray.archive.ownership import Begin, OwnershipState, Release, Secret

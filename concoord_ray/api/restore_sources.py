@@ -1,4 +1,4 @@
-"""Read saved state from a source that the user names, and write backups.
+"""Read saved state from a source that the user names, for ``recover`` and ``restore``.
 
 A **source** is a backup's file or URL, the directory of one replica, or the URL of an archive.
 """
@@ -8,32 +8,29 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from concoord_ray.api.ensemble import flush, status
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import Manifest, RunInfo
 from concoord_ray.archive.point_in_time import state_at
+from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.initial_snapshot import OnProgress, step
 from concoord_ray.disk.files import (
-    checked_target,
-    file_pieces,
-    machine_faults,
-    make_directory,
     parse_file,
     read_file,
-    write_file,
 )
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.snapshots import format_of, header
 
 #: ``at=`` is refused only if it is more than this far in the future, because the clocks of machines differ a little.
 _FUTURE_S = 5.0
+#: An archive with a greater lag is late. It is also the margin for a comparison of that lag with this machine's clock.
+_ARCHIVE_LAG_S = 5.0
 
 
 class SourceState(NamedTuple):
@@ -115,7 +112,7 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], b
     ensemble. A store may deny access to a path that does not exist, so its errors are raised only if neither an archive
     nor a backup is found.
     """
-    parent, key = _split(url)
+    parent, key = split_url(url)
     errors = []
     for chain in (Chain(url, name), *([Chain(parent, key)] if key else [])):
         try:
@@ -136,36 +133,27 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], b
     )
 
 
-def backup_writer(target: str | Path) -> Callable[[bytes], None]:
-    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable.
-
-    The file has the format of the snapshot, so that an ensemble of the last release can be recovered from its backup.
-    """
-    if not is_url(target):
-        return partial(_write_file, checked_target(target))
-    parent, key = _split(checked_url(target, "path"))
-    if not key or str(target).endswith("/"):
-        raise ConfigurationError(f"path={target!r}: add the name of the object to write, as in s3://team/monday.")
-    bucket = Bucket(parent)
-    if bucket.directory is None:
-        return partial(_upload, bucket, key)
-    with machine_faults(bucket.directory):
-        make_directory(bucket.directory)
-    return backup_writer(bucket.directory / key)  # ``obstore`` would let every user read the file.
-
-
-def _write_file(path: Path, snapshot: bytes) -> None:
-    head = header(snapshot)
-    write_file(path, snapshot, ensemble=head.ensemble, slot=head.next_slot, version=format_of(snapshot))
-
-
-def _upload(bucket: Bucket, key: str, snapshot: bytes) -> None:
-    head = header(snapshot)
-    bucket.put(key, file_pieces(snapshot, ensemble=head.ensemble, slot=head.next_slot, version=format_of(snapshot)))
-
-
-def _split(url: str) -> tuple[str, str]:
+def split_url(url: str) -> tuple[str, str]:
     """Split a URL at its last slash. The second part is empty if the URL is that of a whole bucket."""
     scheme, _, rest = url.partition("://")
     parent, slash, key = rest.rpartition("/")
     return (f"{scheme}://{parent or '/'}", key) if slash else (url, "")
+
+
+def own_archive(name: str, archive: str) -> str:
+    """Return the URL of an ensemble's archive, as the default source. Raises ConfigurationError if it has none."""
+    if not archive:
+        raise ConfigurationError(f"The ensemble {name!r} has no archive=. Give an archive or a backup as source=.")
+    return archive
+
+
+def flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None:
+    """Flush the running ensemble's archive if it is the ``source`` and may not reach the time ``wall_ns`` yet.
+
+    A ``wall_ns`` of None stands for the latest state. This machine's clock may differ from the leader's, so it is asked
+    only if the archive is late, when a flush may fail.
+    """
+    if plan.config.archive and checked_source(source) in (plan.config.archive, f"{plan.config.archive}/{plan.name}"):
+        lag_s = status(plan.name).archive_lag_s or 0.0
+        if wall_ns is None or lag_s <= _ARCHIVE_LAG_S or wall_ns / 1e9 > time.time() - lag_s - _ARCHIVE_LAG_S:
+            flush(plan.name)

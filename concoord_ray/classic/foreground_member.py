@@ -49,6 +49,7 @@ from concoord_ray.api import ensemble, shipped
 from concoord_ray.api.decorator import replicated
 from concoord_ray.api.ensemble import shutdown
 from concoord_ray.api.health import gather_status
+from concoord_ray.api.names import check_name
 from concoord_ray.api.resizing import resize
 from concoord_ray.classic.addresses import DEFAULT_PORT
 from concoord_ray.classic.endpoints import Listing
@@ -229,7 +230,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
 def _load_replicated(name: str) -> Any:
     """Load a class and make it replicated. Raises ConfigurationError if its constructor needs arguments."""
     cls = load_class(name)
-    ensemble.check_name(name)
+    check_name(name)
     try:
         read_signature(cls).bind()
     except TypeError as error:

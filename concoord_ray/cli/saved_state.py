@@ -14,18 +14,11 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-from concoord_ray.api import recovery, restore_sources
+from concoord_ray.api import backups, recovery, restore_sources, restoring
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.archive.listing import Contents, list_archives
-from concoord_ray.cli.operator_commands import (
-    AddCommand,
-    add_command,
-    add_options,
-    add_timeout,
-    columns,
-    existing_plan,
-    show,
-)
+from concoord_ray.cli.options import AddCommand, add_command, add_output_options, add_timeout, existing_plan
+from concoord_ray.cli.output import columns, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.initial_snapshot import OnProgress
 from concoord_ray.cluster.settings import variable_of
@@ -40,8 +33,10 @@ _SHOWN_SNAPSHOTS = 5
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     """Add the subcommands."""
-    for each in (_add_backup, _add_recover, _add_restore):
-        each(partial(add_command, subparsers, anywhere))
+    add = partial(add_command, subparsers, anywhere)
+    _add_backup(add)
+    _add_recover(add)
+    _add_restore(add)
     _add_archive(subparsers)
 
 
@@ -102,7 +97,7 @@ def _backup(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)
     with progress_bars() as progress:
-        slot = recovery.backup(options.path, options.name, timeout_s=options.timeout, progress=progress)
+        slot = backups.backup(options.path, options.name, timeout_s=options.timeout, progress=progress)
     print(f"Ensemble {options.name!r} is in {options.path}, as it was at slot {slot}.")
     return 0
 
@@ -164,7 +159,7 @@ def _restore(options: argparse.Namespace) -> int:
     existing_plan(options.name)
     given = {name: getattr(options, name) for name in ("at", "to", "source")}
     with progress_bars() as progress:
-        recovery.restore(options.object, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
+        restoring.restore(options.object, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
     print(f"Object {options.object!r} is back, as {options.to or options.object!r}.")
     return 0
 
@@ -178,7 +173,7 @@ def _add_archive(subparsers: Any) -> None:
     )
     parser.add_argument("url", metavar="URL", nargs="?", help=f"default: ${variable_of('archive')}")
     parser.add_argument("--name", help="only this ensemble")
-    add_options(parser)
+    add_output_options(parser)
     parser.set_defaults(run=_archive)
 
 

@@ -6,8 +6,9 @@ import argparse
 from typing import Any
 
 from concoord_ray import objects
-from concoord_ray.api import ensemble, shipped
-from concoord_ray.api.decorator import upgrade
+from concoord_ray.api import lookup, shipped
+from concoord_ray.api.names import or_default
+from concoord_ray.api.upgrading import upgrade
 from concoord_ray.classic.user_classes import load_class, load_function
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError
@@ -30,7 +31,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "--classes", nargs="+", default=[], metavar="module.Class", help="new versions of classes that it only stores"
     )
     parser.add_argument("--force", action="store_true", help="even if the object has, or has had, this version")
-    parser.add_argument("--name", default=ensemble.or_default(), help="of the ensemble; default: %(default)s")
+    parser.add_argument("--name", default=or_default(), help="of the ensemble; default: %(default)s")
     parser.set_defaults(run=_upgrade)
 
 
@@ -41,7 +42,7 @@ def _upgrade(options: argparse.Namespace) -> int:
     migrate = load_function(options.migrate) if options.migrate else None
     classes = [load_class(name) for name in options.classes]
     connect(options.address)
-    handle = ensemble.get(options.object, ensemble=options.name)
+    handle = lookup.get(options.object, ensemble=options.name)
     before = handle.concoord_info()
     try:
         after = upgrade(handle, cls, migrate, classes=classes, force=options.force).concoord_info()

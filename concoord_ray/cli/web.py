@@ -27,9 +27,11 @@ from typing import Any
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.api import ensemble
+from concoord_ray.api import ensemble, inspection
 from concoord_ray.api.health import EnsembleStatus
-from concoord_ray.cli.operator_commands import add_limit, existing_plan, status_as_plain
+from concoord_ray.api.names import or_default
+from concoord_ray.cli.options import add_limit, existing_plan
+from concoord_ray.cli.status import status_as_plain
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.gcs import LoggedEvent, find_events
 from concoord_ray.errors import ConfigurationError
@@ -63,7 +65,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Serve a page that shows live what 'concoord status' and 'concoord ps' do, until Ctrl-C. Nothing "
         "can be changed there. Whoever reaches the address can read it: there is no password.",
     )
-    parser.add_argument("--name", default=ensemble.or_default(), help="default: %(default)s")
+    parser.add_argument("--name", default=or_default(), help="default: %(default)s")
     parser.add_argument(
         "-a", "--listen", default="127.0.0.1", metavar="ADDRESS", help="default: %(default)s, for this machine alone"
     )
@@ -92,7 +94,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _uses(name: str, limit: int) -> Any:
-    return msgspec.to_builtins(ensemble.ps(ensemble=name, limit=limit))
+    return msgspec.to_builtins(inspection.ps(ensemble=name, limit=limit))
 
 
 class Poller:

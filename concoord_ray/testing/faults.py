@@ -9,6 +9,7 @@ import ray
 
 from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.sessions import kill_session
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from concoord_ray.errors import CallTimeout
@@ -44,7 +45,7 @@ class Faults:
         """
         client = connection_to(self.ensemble.name).client
         client.wait_until_open(_PATIENCE_S)
-        ensemble.kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
+        kill_session(session or client.tracker.session_id or 0, ensemble=self.ensemble.name)
 
     def wait_ready(self) -> EnsembleStatus:
         """Wait until the ensemble is at full strength, and return its status. Raises CallTimeout after two minutes."""

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.api import import_time_handles
-from concoord_ray.api.ensemble import kill_session
+from concoord_ray.api.sessions import kill_session
 from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.client import Client
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, standing_in

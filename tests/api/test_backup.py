@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.api import recovery
+from concoord_ray.api import backups
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
@@ -31,8 +31,8 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
 
     client = SimpleNamespace(call=lambda *_, **__: [])
     connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
-    monkeypatch.setattr(recovery, "connection_to", lambda _: connection)
-    monkeypatch.setattr(recovery, "_current_run", lambda _: connection)
+    monkeypatch.setattr(backups, "connection_to", lambda _: connection)
+    monkeypatch.setattr(backups, "current_run", lambda _: connection)
     monkeypatch.setattr(gcs, "check_is_owner", lambda *_: None)
     monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
     return caught
@@ -56,8 +56,8 @@ def test_backup_covers_every_slot_that_a_live_replica_has_applied(
 ) -> None:
     leader = next(each for each in replicas if each.is_leader)
     status = EnsembleStatus("here", "e", 0, leader, replicas, (), (), ())
-    monkeypatch.setattr(recovery, "status", lambda _: status)
-    recovery.backup(tmp_path / "backup", "here")
+    monkeypatch.setattr(backups, "status", lambda _: status)
+    backups.backup(tmp_path / "backup", "here")
     assert asked == [expected]
 
 
@@ -65,10 +65,10 @@ def test_backup_checks_the_path_before_it_asks_for_a_snapshot(
     asked: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     leader = replica(0, 10, is_leader=True)
-    monkeypatch.setattr(recovery, "status", lambda _: EnsembleStatus("here", "e", 0, leader, (leader,), (), (), ()))
+    monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, leader, (leader,), (), (), ()))
     for path in (tmp_path, tmp_path / "nowhere" / "backup"):
         with pytest.raises(ConfigurationError, match="directory"):
-            recovery.backup(path, "here")
+            backups.backup(path, "here")
     assert asked == []
 
 
@@ -76,9 +76,9 @@ def test_backup_raises_quorum_lost_without_a_leader(
     asked: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     status = EnsembleStatus("here", "e", 0, None, (replica(0, 10),), (), (), ())
-    monkeypatch.setattr(recovery, "status", lambda _: status)
+    monkeypatch.setattr(backups, "status", lambda _: status)
     with pytest.raises(QuorumLost):
-        recovery.backup(tmp_path / "backup", "here", timeout_s=0.1)
+        backups.backup(tmp_path / "backup", "here", timeout_s=0.1)
     assert asked == []
 
 
@@ -87,8 +87,8 @@ def test_backup_waits_for_a_leader_that_is_too_late_for_one_status(
 ) -> None:
     leader = replica(0, 10, is_leader=True)
     statuses = (EnsembleStatus("here", "e", 0, each, (leader,), (), (), ()) for each in (None, leader))
-    monkeypatch.setattr(recovery, "status", lambda _: next(statuses))
-    recovery.backup(tmp_path / "backup", "here")
+    monkeypatch.setattr(backups, "status", lambda _: next(statuses))
+    backups.backup(tmp_path / "backup", "here")
     assert asked == [(0, 10)]
 
 
@@ -96,7 +96,7 @@ def test_backup_asks_the_next_replica_if_one_is_silent_and_the_leader_last(
     monkeypatch: pytest.MonkeyPatch, asked: list[tuple[int, int]], tmp_path: Path
 ) -> None:
     replicas = (replica(0, 20, is_leader=True), replica(1, 18), replica(2, 19))
-    monkeypatch.setattr(recovery, "status", lambda _: EnsembleStatus("here", "e", 0, replicas[0], replicas, (), (), ()))
+    monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, replicas[0], replicas, (), (), ()))
     answer = actors.snapshot_of
     silent = {2}
 
@@ -107,9 +107,9 @@ def test_backup_asks_the_next_replica_if_one_is_silent_and_the_leader_last(
         return data
 
     monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
-    recovery.backup(tmp_path / "backup", "here")
+    backups.backup(tmp_path / "backup", "here")
     assert asked == [(2, 20), (1, 20)]
     silent.update({0, 1})
     with pytest.raises(CallTimeout, match=r"No replica of 'here'.*replica 2: .*replica 1: .*replica 0: "):
-        recovery.backup(tmp_path / "backup", "here")
+        backups.backup(tmp_path / "backup", "here")
     assert asked[2:] == [(2, 20), (1, 20), (0, 20)]

@@ -27,8 +27,8 @@ def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     client = SimpleNamespace(call=lambda command: result(caller.ask(command)), tracker=tracker)
     connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here", config=Config()))
     monkeypatch.setattr(decorator, "attach_or_init", lambda _: connection)
-    monkeypatch.setattr(decorator, "_has_ray", lambda: False)
-    monkeypatch.setattr(decorator, "_warn_of_libraries", lambda *_: None)
+    monkeypatch.setattr(decorator, "has_ray", lambda: False)
+    monkeypatch.setattr(decorator, "warn_of_libraries", lambda *_: None)
 
 
 def gpus(*args: Any, **kwargs: Any) -> Any:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api.restore_sources import backup_writer, checked_time, read_source
+from concoord_ray.api.backups import backup_writer
+from concoord_ray.api.restore_sources import checked_time, read_source
 from concoord_ray.cluster.initial_snapshot import unobserved
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.state_machine.state_machine import StateMachine

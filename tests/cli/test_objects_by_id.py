@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cli import make_parser, operator_commands
+from concoord_ray.cli import make_parser
 
 Run = Callable[..., str]
 
@@ -25,7 +25,8 @@ def run(concoord_local: object, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         assert options.run(options) == 0
         return capsys.readouterr().out
 
-    monkeypatch.setattr(operator_commands, "connect", lambda _: None)
+    for module in ("inspect", "ls", "resume_and_delete"):
+        monkeypatch.setattr(f"concoord_ray.cli.{module}.connect", lambda _: None)
     return run
 
 

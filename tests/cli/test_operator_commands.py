@@ -12,19 +12,11 @@ from typing import Any
 import pytest
 
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.cli import operator_commands
-from concoord_ray.cli.operator_commands import (
-    columns,
-    duration,
-    object_lines,
-    report_as_plain,
-    report_as_text,
-    show,
-    status_as_plain,
-    status_as_text,
-    title_of,
-    uses_as_text,
-)
+from concoord_ray.cli.inspect import report_as_plain, report_as_text
+from concoord_ray.cli.kill_session import ended_as_text
+from concoord_ray.cli.output import columns, duration, show
+from concoord_ray.cli.ps import object_lines, title_of, uses_as_text
+from concoord_ray.cli.status import status_as_plain, status_as_text
 from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
 from concoord_ray.net.handshake import Address
@@ -289,13 +281,13 @@ def test_a_report_as_json_has_the_class_methods_and_holders() -> None:
 
 def test_a_killed_session_is_shown_with_what_it_held() -> None:
     ended = SessionUses(4, "pid 4711 on node-3", 2, 1, (use(n_waiting=2, waiting=()),))
-    assert operator_commands.ended_as_text(ended).splitlines() == [
+    assert ended_as_text(ended).splitlines() == [
         "Session 4 (pid 4711 on node-3) is ended. It held:",
         "  ledger (Lock)  for 3 min 20 s  token 17  jobs.py:12 in save",
         "Waiting calls that ended with SessionExpired: 2.",
     ]
     idle = SessionUses(4, "pid 4711 on node-3", 0, 0, ())
-    assert operator_commands.ended_as_text(idle) == "Session 4 (pid 4711 on node-3) is ended. It held nothing."
+    assert ended_as_text(idle) == "Session 4 (pid 4711 on node-3) is ended. It held nothing."
 
 
 @pytest.mark.parametrize("as_json", [True, False])

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.api.ensemble import delete
+from concoord_ray.api.deletion import delete
 from concoord_ray.client.calls import PendingCall
 from concoord_ray.client_on_ray import reference_counting
 from concoord_ray.client_on_ray.object_refs import _is_unseen

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.api.recovery import _archive_if_further, _RecoveredState
+from concoord_ray.api.recovery_state import RecoveredState, archive_if_further
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import RunInfo
 from concoord_ray.cluster.initial_snapshot import unobserved
@@ -26,5 +26,5 @@ def config(tmp_path: Path) -> Config:
 
 @pytest.mark.parametrize(("generation", "ensemble"), [(GENERATION - 1, "archived"), (GENERATION + 1, "here")])
 def test_a_recovery_takes_the_later_of_two_ensembles(config: Config, generation: int, ensemble: str) -> None:
-    here = _RecoveredState(SavedState("here"), "a disk")
-    assert _archive_if_further("default", config.archive, here, generation, unobserved).saved.ensemble == ensemble
+    here = RecoveredState(SavedState("here"), "a disk")
+    assert archive_if_further("default", config.archive, here, generation, unobserved).saved.ensemble == ensemble

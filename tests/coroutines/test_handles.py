@@ -13,7 +13,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api.decorator import EditedClassWarning
+from concoord_ray.api.class_warnings import EditedClassWarning
 from concoord_ray.testing import local
 from concoord_ray.testing.in_process import LocalEnsemble
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api.decorator import confirm_upgrade
+from concoord_ray.api.upgrading import confirm_upgrade
 from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
 from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.objects.locks import Lock

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.api.restore_sources import backup_writer, read_source
+from concoord_ray.api.backups import backup_writer
+from concoord_ray.api.restore_sources import read_source
 from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import RunInfo

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api import resizing
+from concoord_ray.api import draining
 from concoord_ray.cluster import actors, gcs
 from tests.integration.waiting import until
 
@@ -310,9 +310,9 @@ def is_held(name: str) -> bool:
 def drain(timeout_s: float) -> str:
     """Drain the cluster's only node, and return what that has logged."""
     handler = logging.StreamHandler(text := io.StringIO())
-    resizing.logger.addHandler(handler)
-    resizing.drain(resizing.find_node(None), timeout_s)
-    resizing.logger.removeHandler(handler)
+    draining.logger.addHandler(handler)
+    draining.drain(draining.find_node(None), timeout_s)
+    draining.logger.removeHandler(handler)
     return text.getvalue()
 
 
@@ -322,7 +322,7 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
-    gcs.mark_drained(resizing.find_node(None), is_drained=False)
+    gcs.mark_drained(draining.find_node(None), is_drained=False)
 
 
 def join_as_client() -> None:

@@ -17,8 +17,8 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray import Counter, Map
-from concoord_ray.api.health import _clock_notes
 from concoord_ray.api.restore_sources import read_source
+from concoord_ray.api.status_warnings import clock_notes
 from concoord_ray.archive import upload_policy
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
@@ -136,7 +136,7 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
     assert archived.count_in(state_at(archived.chain, after_ns)) == 80
     with pytest.raises(ConfigurationError, match="is ambiguous"):
         state_at(archived.chain, within_ns)
-    until(lambda: "by 691,200.0 s" in "".join(_clock_notes(archived.ensemble.directory().members)), PATIENCE_S)
+    until(lambda: "by 691,200.0 s" in "".join(clock_notes(archived.ensemble.directory().members)), PATIENCE_S)
 
 
 @pytest.mark.slow

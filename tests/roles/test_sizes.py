@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.cli.operator_commands import sizes_as_text
+from concoord_ray.cli.ls import sizes_as_text
 from concoord_ray.config import Config
 from concoord_ray.disk.files import SnapshotFiles, snapshot_path
 from concoord_ray.objects import Map

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.api import ensemble, recovery
+from concoord_ray.api import ensemble, recovery, recovery_state, starting
 from concoord_ray.cluster import actors, environment, gcs, members
 from concoord_ray.cluster.actors import Described, Key
 from concoord_ray.cluster.gcs import Plan
@@ -144,7 +144,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
         environment, "reconciler_of", lambda *_: SimpleNamespace(wake=SimpleNamespace(remote=lambda: it.reach("woken")))
     )
     monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
-    monkeypatch.setattr(ensemble, "retry_missing_code", lambda _: None)
+    monkeypatch.setattr(starting, "retry_missing_code", lambda _: None)
     monkeypatch.setattr(actors, "describe", it.describe)
     monkeypatch.setattr(actors, "find_leader", lambda *_: {})
     monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)
@@ -156,12 +156,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(actors, "all_names", it.all_names)
     monkeypatch.setattr(actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(actors, "group_names", lambda _: [])
-    monkeypatch.setattr(recovery, "find_in_temp_dirs", lambda _, known: known)
+    monkeypatch.setattr(recovery_state, "find_in_temp_dirs", lambda _, known: known)
     monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])
     monkeypatch.setattr(desired_state, "detach", lambda _: None)
     for module in (ensemble, recovery):
         monkeypatch.setattr(module, "detach", lambda *_: None)
+    for module in (ensemble, recovery, starting):
         monkeypatch.setattr(
             module, "connection_to", lambda name, *_: SimpleNamespace(client=client, plan=gcs.find_plan(name))
         )

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from concoord_ray.api import resizing
+from concoord_ray.api import draining
 from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
@@ -36,7 +36,7 @@ def begun(plan: Plan) -> Plan:
 
 
 def drain_a_node(_name: str) -> None:
-    resizing.drain("n", 1.0)
+    draining.drain("n", 1.0)
 
 
 def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.api import ensemble, recovery
+from concoord_ray.api import ensemble, recovery, rescue_directory
 from concoord_ray.api.health import EnsembleStatus
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Plan, Rescued, Run
@@ -172,11 +172,11 @@ def test_shutdown_after_an_interrupted_recovery_logs_the_kept_file(
 
 def test_the_state_is_kept_in_the_storage_directory_if_there_is_one(cluster: Cluster, tmp_path: Path) -> None:
     plan = Plan("here", OLD, b"s" * 32, Config(storage=str(tmp_path)))
-    rescued = recovery._rescue(plan, saved := SavedState(OLD, b"", (b"slot 0", b"slot 1")))
+    rescued = rescue_directory.rescue(plan, saved := SavedState(OLD, b"", (b"slot 0", b"slot 1")))
     assert read_saved(Path(rescued.path)) == saved
     assert Path(rescued.path).is_relative_to(tmp_path / "here")
     assert Path(rescued.path).stat().st_mode & 0o777 == 0o700
-    recovery._discard(rescued)
+    rescue_directory.discard_rescued(rescued)
     assert list((tmp_path / "here").iterdir()) == []
 
 

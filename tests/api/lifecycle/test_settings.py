@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api import decorator, ensemble
+from concoord_ray.api import ensemble
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
@@ -50,10 +50,10 @@ def test_ports_are_the_same_from_a_variable_and_from_an_argument(monkeypatch: py
     ],
 )
 def test_a_variable_that_prevents_a_start_is_named(monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
-    monkeypatch.setattr(decorator, "find_connection", lambda _: None)
+    monkeypatch.setattr(ensemble, "find_connection", lambda _: None)
     monkeypatch.setenv(f"CONCOORD_{name}", value)
     with pytest.raises(ConfigurationError, match=f"CONCOORD_{name}"):
-        decorator.attach_or_init("here")
+        ensemble.attach_or_init("here")
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.api import ensemble, health
+from concoord_ray.api import closed_ports, ensemble, starting
 from concoord_ray.cluster import actors, gcs, start_from_disks
 from concoord_ray.cluster.gcs import Plan, Run
 from concoord_ray.cluster.placement import Layout, Node
@@ -225,7 +225,7 @@ def test_it_is_soon_said_why_there_is_no_leader(
             raise error
 
     client = SimpleNamespace(is_gone=False, wait_until_open=wait_until_open, call=lambda *_, **__: None)
-    monkeypatch.setattr(ensemble, "connection_to", lambda *_: SimpleNamespace(client=client))
+    monkeypatch.setattr(starting, "connection_to", lambda *_: SimpleNamespace(client=client))
     ensemble.init("here")
     assert caplog.text.count("its acceptors are gone") == 1
 
@@ -251,7 +251,7 @@ def test_a_start_warns_of_the_closed_port_of_a_member_that_runs(
         return described
 
     monkeypatch.setattr(actors, "describe", describe)
-    monkeypatch.setattr(health, "HANDSHAKE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(closed_ports, "HANDSHAKE_TIMEOUT_S", 0.0)
     ensemble.init("here")
     assert ("node other (far) cannot be reached at port 7001 (acceptor 1) from node n (h)" in caplog.text) == is_closed
     assert ("cannot be reached" in caplog.text) == is_closed
@@ -263,5 +263,5 @@ def test_a_port_that_answers_the_next_attempt_is_not_closed(cluster: Cluster, mo
     assert plan is not None
     (member,) = cluster.describe(plan, [(Role.ACCEPTOR, 0)]).reports.values()
     looks = iter([[("a paused node", member, 5.0)], []])
-    monkeypatch.setattr(health, "_unreached", lambda *_: next(looks))
-    assert health.find_closed_ports(plan) == []
+    monkeypatch.setattr(closed_ports, "find_unreached", lambda *_: next(looks))
+    assert closed_ports.find_closed_ports(plan) == []

@@ -22,7 +22,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.api.ensemble import list_details
+from concoord_ray.api.lookup import list_details
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cli.operator_commands import _names, _names_as_text
+from concoord_ray.cli.ls import _names, _names_as_text
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, kill, leader
 

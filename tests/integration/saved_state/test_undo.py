@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.api import recovery
+from concoord_ray.api import recovery_state
 from concoord_ray.cli import main, saved_state
 from tests.integration.conftest import MakeEnsemble
 
@@ -58,7 +58,7 @@ def test_an_object_comes_back_beside_the_others_and_then_the_ensemble_goes_back_
 
     with pytest.raises(concoord.ConfigurationError, match="force=True"):
         concoord.recover(name, source=url, at=before)
-    monkeypatch.setattr(recovery, "_flush_if_recent", lambda *_: None)  # As if ``before`` were long ago.
+    monkeypatch.setattr(recovery_state, "flush_if_recent", lambda *_: None)  # As if ``before`` were long ago.
     concoord.recover(name, source=url, at=before, force=True)
     assert concoord.list_objects(ensemble=name) == ["prices", "hits"]
     assert concoord.get("prices", ensemble=name).get("tea") == 4

@@ -1,0 +1,110 @@
+"""Move the members of all ensembles off a node.
+
+A drain marks the node in Ray's GCS, and then waits for the reconcilers. So it continues even if the process that asked
+for it dies.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+
+import ray
+
+from concoord_ray.api.resizing import has_former_members
+from concoord_ray.archive.ownership import Reason, holds_up_drain
+from concoord_ray.cluster import actors, gcs, placement
+from concoord_ray.cluster.gcs import Phase, Run
+from concoord_ray.cluster.members import is_cluster_ending
+from concoord_ray.cluster.placement import Observed
+from concoord_ray.errors import CallTimeout, ConfigurationError
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.1
+#: The shortest prefix of a node's id that is accepted as a name for the node.
+_LEAST_ID = 4
+#: How long a drain that has spent its timeout on holders then waits for the release.
+_RELEASE_AFTER_HOLDERS_S = 45.0
+_TELL_OF_HOLDERS_S = 10.0
+
+
+def find_node(text: str | None) -> str:
+    """Return the id of the live node that ``text`` names, or of this machine's node if ``text`` is None.
+
+    ``text`` is a node id, a prefix of a node id, an IP address or a host name.
+
+    Raises ConfigurationError unless exactly one node matches.
+    """
+    nodes = actors.alive_nodes()
+
+    def named(name: str) -> list[str]:
+        keys = ("NodeManagerAddress", "NodeManagerHostname", "NodeName")
+        return [node_id for node_id, node in nodes.items() if name in (node[key] for key in keys)]
+
+    if text is None:  # Ray's own "this node" is the head for a driver on a machine without a node.
+        text = socket.gethostname()
+        found = named(socket.gethostname())
+        if len(found) > 1:
+            found = named(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+    else:
+        found = named(text) or [node_id for node_id in nodes if len(text) >= _LEAST_ID and node_id.startswith(text)]
+    if len(found) != 1:
+        listed = ", ".join(f"{node_id[:8]} ({nodes[node_id]['NodeManagerAddress']})" for node_id in found or nodes)
+        what = "several nodes" if found else "no live node"
+        raise ConfigurationError(f"{text!r} names {what} of this Ray cluster. Give one of these ids: {listed}.")
+    return found[0]
+
+
+def drain(node_id: str, timeout_s: float) -> None:
+    """Move the members of all ensembles off a node, and return when the node can be removed safely.
+
+    If an ensemble with an archive has no other node to move to, wait until it has released that archive. Unless another
+    cluster is ready to take over, it first waits for its holders, for at most ``timeout_s``. They are named in the log.
+
+    Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
+    """
+    until_s = time.monotonic() + timeout_s
+    for name in gcs.plan_names():  # If another release runs one, this raises before the node is marked.
+        gcs.find_record(name)
+    for gone in gcs.drained_nodes() - actors.alive_nodes().keys():
+        gcs.mark_drained(gone, is_drained=False)
+    gcs.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
+    for name in gcs.plan_names():
+        _await_unneeded(name, node_id, until_s)
+
+
+def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
+    held = ""
+    tell_at_s = 0.0
+    while (run := gcs.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
+        now_s = time.monotonic()
+        held = run.obstacle if run.waits_for == Reason.HOLDERS else held
+        if run.waits_for == Reason.HOLDERS and now_s >= tell_at_s:
+            logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, held)
+            tell_at_s = now_s + _TELL_OF_HOLDERS_S
+        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if held else 0.0):
+            raise CallTimeout(
+                f"The ensemble {name!r} still needs node {node_id[:8]}: {why}. The drain continues; to cancel it: "
+                f"concoord drain --undo {node_id[:8]}"
+            )
+        time.sleep(2 * _LOOK_AGAIN_S)
+    if held and time.monotonic() > until_s:
+        logger.warning("%r has released its archive; these holds end with their leases. %s", name, held)
+
+
+def _why_needed(run: Run, node_id: str) -> str:
+    plan = run.plan
+    if run.phase is Phase.ENDING:
+        return ""
+    if run.ownership is not None and holds_up_drain(run.ownership, is_cluster_ending(plan.config)):
+        if run.is_guest:
+            return "its members could still take the archive over"
+        return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
+    if run.is_guest:
+        return ""
+    layout = gcs.find_layout(plan)
+    reports = actors.describe(plan, layout.members(plan.config)).reports
+    why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
+    return why or ("former members are being stopped" if has_former_members(plan) else "")

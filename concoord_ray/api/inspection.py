@@ -1,0 +1,45 @@
+"""Report who holds an object and who waits for it: ``ps`` and ``inspect``."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from concoord_ray.api.deadlocks import find_deadlocks
+from concoord_ray.api.lookup import checked_positive, reader_of
+from concoord_ray.api.names import checked_object_name, or_default
+from concoord_ray.client.pagination import all_uses
+from concoord_ray.client_on_ray.ensemble_connection import ask
+from concoord_ray.protocol.commands import DescribeObject, ListUses, ListWaits, ObjectInfo
+from concoord_ray.protocol.reports import ObjectReport, Uses, decode_report, decode_uses, decode_wait_graph
+
+
+def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
+    """Return who holds what in the ensemble, since when, who waits for it, and which callers are in a deadlock.
+
+    Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
+    holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect
+    ``deadlocks``. This takes a cheap read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
+    """
+    uses = all_uses(reader_of(ensemble), ListUses(checked_positive(limit)), decode_uses)
+    if not uses.n_waiting:
+        return uses
+    graph = decode_wait_graph(ask(or_default(ensemble), ListWaits())[1])
+    return dataclasses.replace(
+        uses, deadlocks=find_deadlocks(graph.contended), may_miss_deadlocks=not graph.is_complete
+    )
+
+
+def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
+    """Return a report on one object: its class, methods, repr and size, its holders, waiters and deadlocks.
+
+    In place of a name it takes an id, as ``concoord ls --all`` shows them. The object's ``__repr__`` runs on the
+    leader, as a ``@readonly`` method does. Raises NoSuchObject if there is no such object. Linearizable, safe to retry.
+    """
+    name, object_id = ("", checked_positive(name)) if type(name) is int else (checked_object_name(name), 0)
+    question = DescribeObject(name, checked_positive(limit), object_id)
+    report = decode_report(ask(or_default(ensemble), question, about=ObjectInfo(object_id, name, "", {}))[1])
+    if not report.use.n_holders:
+        return report
+    found = find_deadlocks(decode_wait_graph(ask(or_default(ensemble), ListWaits())[1]).contended)
+    own = (each for each in found if any(use.object_id == report.info.object_id for use in each.objects))
+    return dataclasses.replace(report, deadlocks=tuple(own))

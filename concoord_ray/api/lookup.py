@@ -1,0 +1,96 @@
+"""Find existing objects by their name or id, and list them: ``get`` and ``list_objects``."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any, TypeVar, cast, get_origin, overload
+
+import msgspec
+
+from concoord_ray.api.handle import Handle
+from concoord_ray.api.names import ensembles_in, full_name, name_prefix, or_default
+from concoord_ray.api.spread_families import linked
+from concoord_ray.client.pagination import list_all
+from concoord_ray.client_on_ray.ensemble_connection import ask, ask_any
+from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.protocol.commands import Command, ListObjects, Lookup, ObjectInfo
+from concoord_ray.protocol.reports import ListedObject
+from concoord_ray.runtime.methods import OnClass, method_flags
+
+T = TypeVar("T")
+
+
+@overload
+def get(name: str, *, namespace: str | None = None, ensemble: str | None = None) -> Handle[Any]: ...
+
+
+@overload
+def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str | None = None) -> T: ...
+
+
+def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
+    """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry.
+
+    With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to the options in
+    the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
+    ``cls``.
+    """
+    cls = get_origin(cls) or cls
+    if cls is not None and not isinstance(cls, type):
+        raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
+    of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
+    name = full_name(name, namespace or of_class.get("namespace"))
+    connection, info = ask_any(ensembles_in(ensemble or of_class.get("ensemble")), Lookup(name))
+    if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
+        raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
+    return Handle(connection.plan.name, connection.plan.ensemble, info if info.shards else linked(info))
+
+
+def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
+    """Return the handle of an object that is given by name, id or handle."""
+    if type(target) is int:
+        connection, info = ask(or_default(ensemble), Lookup("", checked_positive(target)))
+        return Handle(connection.plan.name, connection.plan.ensemble, info)
+    return target if isinstance(target, Handle) else get(target, namespace=namespace, ensemble=ensemble)
+
+
+def present_id(handle: Handle[Any]) -> int | None:
+    """Return the id of a handle's object. For a key, ask the ensemble, and return None if the key has no object now."""
+    info = handle.concoord_info()
+    client = handle.concoord_connection().client
+    if not info.key_text:
+        return info.object_id
+    handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
+    with contextlib.suppress(NoSuchObject):
+        found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
+        return found.object_id if found.family == info.family else None
+    return None
+
+
+def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
+    """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry.
+
+    The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
+    """
+    prefix = name_prefix(namespace)
+    found = list_all(reader_of(ensemble), ListObjects())
+    return [name.removeprefix(prefix) for _, name in found if name.startswith(prefix)]
+
+
+def list_details(ensemble: str | None = None) -> list[ListedObject]:
+    """Return a row for every object, with or without a name, in order of creation."""
+    found = list_all(reader_of(ensemble), ListObjects(unnamed=True, details=True))
+    return [msgspec.convert(row, ListedObject) for _, row in found]
+
+
+def reader_of(ensemble: str | None) -> Callable[[Command], Any]:
+    """Return a function that sends a read to an ensemble, and returns the answer."""
+    return lambda command: ask(or_default(ensemble), command)[1]
+
+
+def checked_positive(number: Any) -> int:
+    """Return an id or a limit that the user gave. Raises ConfigurationError unless it is positive and has 63 bits."""
+    if not isinstance(number, int) or not 0 < number < 1 << 63:
+        raise ConfigurationError(f"{number!r}: give a whole number above zero.")
+    return number

@@ -1,0 +1,153 @@
+"""Choose the state that ``recover`` starts from: a given source, or the most advanced one that is left anywhere."""
+
+from __future__ import annotations
+
+import logging
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import ray
+
+from concoord_ray.api.health import EnsembleStatus, gather_status
+from concoord_ray.api.replica_snapshots import live_replicas, snapshot_of_any
+from concoord_ray.api.restore_sources import checked_source, flush_if_recent, read_source
+from concoord_ray.archive.chain import Chain
+from concoord_ray.archive.manifest import NO_STATE, RunInfo
+from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster.gcs import Plan, Rescued
+from concoord_ray.cluster.initial_snapshot import OnProgress, unobserved
+from concoord_ray.cluster.start_from_disks import find_in_temp_dirs, find_saved
+from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.protocol.saved_state import SavedState
+
+logger = logging.getLogger(__name__)
+
+#: Timeout for fetching the state of a replica that has left the view because of a fault.
+_FAULTY_ANSWERS_S = 10.0
+
+
+class RecoveredState(NamedTuple):
+    """A state to start the new ensemble from."""
+
+    saved: SavedState
+    #: Where the state came from, for log messages.
+    origin: str
+    #: The rescue directory of an earlier recovery, if the state was read from one.
+    file: Rescued | None = None
+    #: Whether stopping the old ensemble would destroy the state: it is from memory, or from temporary files.
+    needs_rescue: bool = False
+    #: If the state came from an archive, that archive's last owner.
+    archived: RunInfo | None = None
+
+
+def earlier_state(
+    name: str, healthy: Plan | None, source: str | Path, wall_ns: int | None, progress: OnProgress, *, force: bool
+) -> RecoveredState:
+    """Return the state in ``source`` at the time ``wall_ns``, or its latest state if that is None.
+
+    ``healthy`` is the plan of the running ensemble if that needs no recovery. In that case, raises ConfigurationError
+    unless ``force`` is set.
+    """
+    checked_source(source)
+    if healthy is not None:
+        if not force:
+            raise ConfigurationError(
+                f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
+                f"the state to recover would be lost. If that is what you want, add force=True, or --force."
+            )
+        flush_if_recent(healthy, source, wall_ns)
+    return _state_in(source, name, wall_ns, progress)
+
+
+def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
+    """Return the most advanced state on the nodes' disks, for an ensemble of which Ray has no record."""
+    found = find_saved(storage, name, None) if storage else None
+    if found is None:
+        disks = f"no node has a replica's data in {storage}" if storage else "give storage= if it had one"
+        raise ConfigurationError(
+            f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source=, a backup or an archive."
+        )
+    if found.can_restart and not force:
+        raise ConfigurationError(
+            f"The ensemble {name!r} needs no recovery: concoord.init({name!r}, storage={storage!r}) starts it with all "
+            f"that it has acknowledged. force=True recovers it all the same, which may lose the last seconds."
+        )
+    return RecoveredState(found.saved, found.origin)
+
+
+def furthest_state(old: Plan, until_s: float) -> RecoveredState:
+    """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's rescue."""
+    found = gather_status(old)
+    states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
+    if old.config.storage and (on_disk := find_saved(old.config.storage, old.name, old)) is not None:
+        states.append(RecoveredState(on_disk.saved, on_disk.origin))
+    best = max(states, key=lambda state: state.saved.next_slot, default=None)
+    living = [(replica.index, replica.applied_slot or 0) for replica in live_replicas(found)]
+    if further := [(index, slot) for index, slot in living if slot > (0 if best is None else best.saved.next_slot)]:
+        index, data = snapshot_of_any(old, further, until_s)
+        best = RecoveredState(SavedState.of(data), f"replica {index}", needs_rescue=True)
+    known = SavedState(old.ensemble) if best is None else best.saved
+    if not (old.config.storage or old.rescued) and (saved := find_in_temp_dirs(old, known)).next_slot > known.next_slot:
+        return RecoveredState(saved, "the members' temporary files", needs_rescue=True)
+    if best is not None:
+        return best
+    if old.config.archive and gcs.find_view(old) is not None:
+        return _state_in(old.config.archive, old.name, None, unobserved)
+    why = "No replica of {name!r} is alive and has any state"
+    if not old.is_first and gcs.find_view(old) is None:
+        why = "A recovery of the ensemble {name!r} from a backup has not finished"
+    raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
+
+
+def archive_if_further(
+    name: str, archive: str, last: RecoveredState, generation: int, progress: OnProgress
+) -> RecoveredState:
+    """Return the archive's state if it is more advanced than ``last``, and otherwise ``last``.
+
+    The recovered state will supersede the archive's, so the recovery must not start from an older state. If both states
+    are of the same ensemble, the one with more slots wins. If they are of different ensembles, the archive wins if the
+    run that wrote its last manifest has a generation of at least ``generation``, which is the generation of ``last``.
+    """
+    manifest = Chain(archive, name).last()
+    if manifest is None or manifest.next_slot == NO_STATE:
+        return last
+    is_same = manifest.owner.ensemble == last.saved.ensemble
+    is_further = manifest.next_slot > last.saved.next_slot if is_same else manifest.owner.generation >= generation
+    return _state_in(archive, name, None, progress)._replace(file=last.file) if is_further else last
+
+
+def _state_in(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> RecoveredState:
+    found = read_source(source, name, wall_ns, progress)
+    return RecoveredState(found.saved, found.origin, archived=found.owner)
+
+
+def _rescued_states(old: Plan) -> list[RecoveredState]:
+    """Return a list with the state in the rescue directory of an interrupted recovery; empty if there is none."""
+    if old.rescued is None:
+        return []
+    if not Path(old.rescued.path).is_dir():
+        raise ConfigurationError(
+            f"A recovery of the ensemble {old.name!r} has not finished, and its state is in {old.rescued}, which is "
+            f"not on this machine. Call recover() there, or copy the directory and give its path as source=."
+        )
+    saved = msgspec.structs.replace(read_source(old.rescued.path, old.name, None, unobserved).saved, config=old.config)
+    return [RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
+
+
+def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float) -> list[RecoveredState]:
+    """Fetch the state of each replica that has left the view because of a fault. Skip replicas that do not answer."""
+    states = []
+    for replica in found.replicas:
+        if replica.fault is None or replica.alive:
+            continue
+        patience_s = min(_FAULTY_ANSWERS_S, max(1.0, until_s - time.monotonic()))
+        try:
+            data = actors.snapshot_of(old, replica.index, 0, patience_s)
+        except (ConcoordError, ray.exceptions.RayError) as error:
+            logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
+        else:
+            origin = f"replica {replica.index}, which has left"
+            states.append(RecoveredState(SavedState.of(data), origin, needs_rescue=True))
+    return states

@@ -1,0 +1,121 @@
+"""Bring one object back from an archive or a backup, beside the running others: ``restore``."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from datetime import datetime
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from concoord_ray.api.ensemble import current_run, status
+from concoord_ray.api.handle import Handle
+from concoord_ray.api.names import full_name, or_default
+from concoord_ray.api.replica_snapshots import live_replicas
+from concoord_ray.api.restore_sources import checked_time, flush_if_recent, own_archive, read_source
+from concoord_ray.api.spread_families import linked
+from concoord_ray.archive.chain import time_text
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
+from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster.initial_snapshot import OnProgress, replayed, step, unloaded, unobserved
+from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
+from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
+from concoord_ray.protocol.family_keys import home_of, split_name
+from concoord_ray.protocol.saved_state import SavedState
+
+
+def restore(
+    name: str,
+    *,
+    at: datetime | None = None,
+    to: str | None = None,
+    source: str | Path | None = None,
+    namespace: str | None = None,
+    ensemble: str | None = None,
+    timeout_s: float = 120.0,
+    progress: OnProgress = unobserved,
+) -> Handle[Any]:
+    """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
+
+    The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
+    have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
+    ``ttl`` goes on with the time that it had left. Objects that shared state with it are copied with it, without names.
+
+    The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
+    replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
+
+    A family is copied with all its keys. A copy called ``accounts[17]`` becomes the object for that key.
+
+    Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
+    Raises Quarantined if the object was quarantined then, or if the copy cannot be loaded. In the second case the copy
+    stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if the copy is larger than
+    ``max_frame_bytes``.
+    """
+    check_has_members("restore()")
+    actors.check_is_in_cluster("restore()")
+    until_s = time.monotonic() + timeout_s
+    wall_ns = checked_time(at)
+    name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)
+    if at is None and source is None:
+        raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
+    connection = connection_to(or_default(ensemble))
+    run = current_run(connection.plan)
+    client = connection.client
+    plan = run.plan
+    gcs.check_own_release(plan.name, "restore()")
+    if not run.has_members:
+        raise ConfigurationError(
+            f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
+            f"restore() in a cluster that has members."
+        )
+    with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
+        client.call(Lookup(to), readonly=True)
+        raise ObjectExists(f"An object called {to!r} exists. Delete it, or give another name as to=.")
+    with suppress(NoSuchObject):
+        _check_home(client.call(Lookup(split_name(to)[0]), readonly=True), split_name(to)[1], plan.name)
+    source = own_archive(plan.name, plan.config.archive) if source is None else source
+    flush_if_recent(plan, source, wall_ns)
+    saved = read_source(source, plan.name, wall_ns, progress).saved
+    if saved.values:  # On a follower if there is one, so that calls are not slowed.
+        living = [] if run.is_guest else live_replicas(status(plan.name))  # A guest's own replica 0 is idle.
+        replicas = sorted(living, key=lambda replica: replica.is_leader)
+        saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
+    with step(progress, "Adding the object"):
+        info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
+        client.call(Resume(info.object_id))
+    return Handle(plan.name, plan.ensemble, linked(info))
+
+
+def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
+    """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
+    machine = unloaded(saved)
+    then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
+    if (info := machine.objects.find(name)) is None:
+        similar = get_close_matches(name, [each.name or "" for each in machine.objects.named()])
+        advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
+        raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
+    for record in (found := machine.objects.with_keyed(info.object_id))[1:]:
+        _check_home(info, record.info.key_text, plan.name)
+    groups = dict.fromkeys(record.group for record in found)
+    members = {object_id for group in groups for object_id in group.objects}
+    if case := next((each for each in machine.quarantined if each.object_id in members), None):
+        raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
+    command = machine.reinstatement(info, to, plan.ensemble)
+    most_bytes = plan.config.max_payload_bytes
+    if len(command.group) > most_bytes:
+        raise FrameTooLarge(
+            f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
+            f"changed. Start a second ensemble with recover('other', source=..., at=...), and copy from there."
+        )
+    return command
+
+
+def _check_home(family: ObjectInfo, key_text: str, ensemble: str) -> None:
+    """Raise ConfigurationError if a copy would give a key of a family in several ensembles a second object."""
+    if ensemble in family.ensembles and (home := home_of(key_text, family.ensembles)) != ensemble:
+        raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {home!r}: restore it there.")

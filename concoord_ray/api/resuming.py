@@ -1,0 +1,42 @@
+"""End the quarantine of an object: ``resume``."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from typing import Any
+
+from concoord_ray.api.handle import Handle, SpreadHandle
+from concoord_ray.api.lookup import handle_of, present_id
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.protocol.commands import DiscardCalls, Resume
+from concoord_ray.runtime.typed import Family, Typed
+
+logger = logging.getLogger(__name__)
+
+
+def resume(
+    target: str | Handle[Any] | Typed | Family[Any], *, discard_calls: bool = False, ensemble: str | None = None
+) -> Handle[Any]:
+    """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
+
+    The object continues with the same code from its last good state. That is the state before the faulty call.
+    Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
+
+    If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
+    calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
+
+    Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
+    """
+    handle = handle_of(target, ensemble)
+    if isinstance(handle, SpreadHandle):
+        handle.concoord_in_each("resume", functools.partial(resume, discard_calls=discard_calls))
+        return handle
+    client = handle.concoord_connection().client
+    object_id = present_id(handle)
+    if object_id is None:
+        return handle
+    if discard_calls and (count := client.call(DiscardCalls(object_id))):
+        logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
+    client.call(Resume(object_id, own_site()))
+    return handle

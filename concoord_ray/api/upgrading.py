@@ -1,0 +1,175 @@
+"""Give an object a new version of its class: the caller's side of ``upgrade``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from types import FunctionType
+from typing import Any
+
+import msgspec
+
+from concoord_ray.api.actor_compatibility import with_call_order
+from concoord_ray.api.class_encoding import encode_for_ensemble
+from concoord_ray.api.class_warnings import EditedClassWarning, warn_caller
+from concoord_ray.api.decorator import ReplicatedClass, check_class
+from concoord_ray.api.ensemble import advising_take_over
+from concoord_ray.api.handle import Handle, SpreadHandle
+from concoord_ray.api.lookup import handle_of
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.client import Client
+from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
+from concoord_ray.pickling.class_resolution import package_of
+from concoord_ray.pickling.code_versions import OtherPython, found_at, pin
+from concoord_ray.pickling.state import named
+from concoord_ray.pickling.values import encode
+from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
+from concoord_ray.protocol.lineage import lineage_of
+from concoord_ray.runtime.methods import OnClass
+from concoord_ray.runtime.typed import Family, Typed
+
+
+def upgrade(
+    name_or_handle: str | Handle[Any] | Typed | Family[Any],
+    cls: Any,
+    migrate: Callable[[Any], object] | None = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    ensemble: str | None = None,
+) -> Handle[Any]:
+    """Give an object a new class, as one command of the log, and return its handle.
+
+    The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
+    ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
+    this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine. If answered calls were
+    kept for the quarantined object (see ``resume``), they are executed with the new class.
+
+    A family is upgraded as a whole: ``migrate`` runs for the object of each key, and later keys get the new class.
+
+    A suspended call or task goes on if its async functions are unchanged. The others get CancelledError at their await,
+    and EditedClassWarning lists them. An upgrade to another version of Python cancels all of them.
+
+    Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
+    the same package as ``cls`` and has been imported by this process.
+
+    Safe to repeat: if the object has this version already, ``migrate`` does not run again. If the object had this
+    version earlier and has been upgraded since, it keeps the later version, and EditedClassWarning is issued. That
+    happens, for example, when a worker with old code restarts and repeats its upgrade. ``force=True`` upgrades and
+    migrates in both cases, for example to roll back. It also lets the kept calls of a quarantined object return other
+    results than their callers got. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
+    """
+    decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), OnClass) else cls
+    chosen = {}
+    replicate = "auto"
+    if isinstance(decorated, ReplicatedClass):
+        cls = decorated._cls
+        chosen = decorated.chosen
+        replicate = decorated._replicate
+    elif isinstance(cls, type):
+        check_class(cls, "refuse")
+    classes = tuple(classes)
+    if not all(isinstance(each, type) for each in (cls, *classes)) or not (migrate is None or callable(migrate)):
+        raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if isinstance(migrate, FunctionType):
+        pin(migrate.__module__ or "")
+        check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+    handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
+    if handle.concoord_info().key_text:
+        raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
+    others = _by_id(classes)
+    (encoded, methods, about, uses_asyncio) = encode_for_ensemble(cls)
+    pickled = b"" if migrate is None else encode(migrate)
+    object_id = handle.concoord_info().object_id
+    methods = with_call_order(cls, methods, chosen)
+    command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
+    command = msgspec.structs.replace(command, by_state=replicate == "state", uses_asyncio=uses_asyncio)
+    if isinstance(handle, SpreadHandle):
+        _upgrade_shards(handle, command)
+    else:
+        _upgrade_one(handle, command)
+    return handle
+
+
+def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
+    with advising_take_over(handle.concoord_connection()):
+        info = _send_upgrade(handle, msgspec.structs.replace(command, object_id=handle.concoord_info().object_id))
+    confirm_upgrade(handle.concoord_connection().client, info)
+    handle.concoord_update(info)
+    if info.about.class_id != command.about.class_id:
+        text = (
+            f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
+            f"{info.version}). To go back, upgrade with force=True."
+        )
+        warn_caller(text, EditedClassWarning)
+
+
+def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
+    """Upgrade all shards. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
+    last = max(family.concoord_info().ensembles) if command.force else ""
+    if last:
+        info = (shard := family.concoord_shards()[last]).concoord_look_up()
+        text = f"{lineage_of(shard.concoord_reference()[0])} {info.object_id} {info.version}"
+        command = msgspec.structs.replace(command, upgrade_id=text.encode())
+    family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
+    family.concoord_update(family.concoord_look_up())
+
+
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
+    """Send an upgrade, together with this process's versions of other classes that the object's state contains.
+
+    Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
+    different version of Python, the upgrade is sent again with that class too.
+    """
+    client = handle.concoord_connection().client
+    package = package_of(command.about.module)
+    stored = client.call(
+        Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
+    )
+    spares = _own_versions(place for place in stored if package_of(place) == package)
+    while True:
+        try:
+            return _upgraded(client.call(msgspec.structs.replace(command, spares=spares, lists_cancelled=True)))
+        except OtherPython as error:
+            missing = _own_versions([error.full_name])
+            if missing.keys() <= spares.keys():
+                raise
+            spares.update(missing)
+
+
+def _upgraded(answer: Any) -> ObjectInfo:
+    """Return the ``ObjectInfo`` in the answer to an upgrade, and warn of the tasks that the upgrade has cancelled."""
+    info: ObjectInfo
+    info, cancelled = answer if type(answer) is tuple else (answer, {})  # Release 0.4.0 has no tasks.
+    if cancelled:
+        places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        text = f"The upgrade of {named(info)} has cancelled the calls and tasks that were suspended in changed code"
+        warn_caller(f"{text}: {places}. To start a task again, call a method that does so.", EditedClassWarning)
+    return info
+
+
+def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
+    return {described.about.class_id: described.encoded for described in map(encode_for_ensemble, classes)}
+
+
+def _own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
+    found = (found_at(*place.partition(":")[::2]) for place in places)
+    return _by_id(each for each in found if isinstance(each, type))
+
+
+def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
+    """Raise Quarantined if the upgrade whose reply was ``info`` has been rolled back since.
+
+    An upgrade is undone if it crashes on all replicas but the leader, and that leader is lost before it proposes
+    another slot. So this function sends a no-op command to force another slot. After that slot the upgrade is either
+    safe, or known to be rolled back.
+    """
+    try:
+        client.call(EndWait(0))  # No call has this number, so the command does nothing.
+        version = client.call(Lookup("", info.object_id), readonly=True).version
+    except (Overloaded, QuorumLost, SessionExpired) as error:  # These would imply that the upgrade has not run.
+        raise OutcomeUnknown(f"The upgrade was executed, but it could not be confirmed: {error}") from error
+    if version < info.version:
+        raise Quarantined(
+            f"The upgrade of {named(info)} has crashed on all replicas but the leader, which was lost just then. The "
+            f"object has its old class, and may be quarantined. Fix the code, and upgrade again."
+        )

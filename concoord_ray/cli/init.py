@@ -1,0 +1,126 @@
+"""``concoord init``: start an ensemble."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from typing import Any
+
+from concoord_ray.api import ensemble
+from concoord_ray.cli.options import add_command
+from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.cluster.actors import find_nodes
+from concoord_ray.cluster.settings import config_of, parse, with_environment
+from concoord_ray.cluster.start_from_disks import count_nodes
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError
+
+_DEFAULTS = Config()
+_POLL_INTERVAL_S = 0.5
+#: How long ``init`` lets members catch up, before it warns of those that are missing.
+_SETTLING_S = 15.0
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = add_command(
+        subparsers,
+        anywhere,
+        "init",
+        _init,
+        help="start an ensemble",
+        description="Start an ensemble, which then runs as long as the Ray cluster does. Harmless if it runs "
+        "already; settings that contradict it are an error. What is not given here comes from the environment: "
+        "CONCOORD_STORAGE, CONCOORD_SESSION_TTL_S, and so on for every setting.",
+    )
+    for role, text in (
+        ("replicas", "all but one may die; "),
+        ("acceptors", "a minority may die; "),
+        ("registries", ""),
+    ):
+        parser.add_argument(f"--{role}", type=int, metavar="N", help=f"{text}default: {getattr(_DEFAULTS, role)}")
+    parser.add_argument(
+        "--placement",
+        help="a strategy of Ray's placement groups: SPREAD works on one machine, STRICT_SPREAD insists on a node for "
+        f"each acceptor and each replica; default: {_DEFAULTS.placement}",
+    )
+    parser.add_argument(
+        "--label-selector", metavar="SELECTOR", help="the nodes that may have members: JSON, or 'disk=ssd,zone=in(a,b)'"
+    )
+    parser.add_argument("--failure-domain", metavar="LABEL", help="spread the members over the values of this label")
+    parser.add_argument("--runtime-env", metavar="JSON", help="Ray's runtime environment for the members")
+    parser.add_argument("--ports", metavar="LOW-HIGH", help="where members listen; default: among Ray's worker ports")
+    parser.add_argument(
+        "--storage",
+        metavar="DIRECTORY",
+        help="keep everything on the disks of the nodes, in this directory of each, and start again from what is "
+        "there; by default the data last only as long as the nodes run",
+    )
+    parser.add_argument(
+        "--archive", metavar="URL", help="keep the state in object storage, and continue from what is there: s3://, ..."
+    )
+    parser.add_argument(
+        "--take-over",
+        action="store_true",
+        help="if another cluster owns the archive, have it hand over to this one now",
+    )
+    parser.add_argument(
+        "-l", "--log-to", metavar="HOST:PORT", help="send the logs of all members to a `concoord logdaemon`"
+    )
+    parser.add_argument(
+        "--wait-for-nodes", type=int, default=0, metavar="N", help="first wait for N nodes that fit the label selector"
+    )
+    parser.add_argument(
+        "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
+    )
+
+
+def _init(options: argparse.Namespace) -> int:
+    """Start the ensemble, and print its settings."""
+    given = {name: value for name, value in vars(options).items() if name in Config.__struct_fields__}
+    for name in ("label_selector", "runtime_env", "ports"):
+        if given[name] is not None:
+            given[name] = parse(name, given[name], f"--{name.replace('_', '-')}")
+    config = config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
+    if not options.timeout > 0:
+        raise ConfigurationError(f"--timeout {options.timeout:g}: give a positive number of seconds.")
+    until_s = time.monotonic() + options.timeout
+    connect(options.address)
+    if options.wait_for_nodes:
+        _wait_for_nodes(options.wait_for_nodes, config, until_s)
+    left_s = max(1.0, until_s - time.monotonic())
+    start = ensemble.take_over if options.take_over else ensemble.init
+    started = start(options.name, timeout_s=left_s, **given)
+    config = started.config
+    print(
+        f"Ensemble {started.name!r} runs: acceptors {config.acceptors}, replicas {config.replicas}, "
+        f"registries {config.registries}, placement {config.placement}"
+        f"{f', storage {config.storage}' if config.storage else ''}"
+        f"{f', archive {config.archive}' if config.archive else ''}."
+    )
+    until_s = min(until_s, time.monotonic() + _SETTLING_S)
+    while not (status := started.status()).is_ready and time.monotonic() < until_s:
+        time.sleep(_POLL_INTERVAL_S)
+    for warning in status.warnings:
+        print(f"Warning: {warning}", file=sys.stderr)
+    for note in status.notes:
+        print(f"Note: {note}")
+    return 0
+
+
+def _wait_for_nodes(wanted: int, config: Config, until_s: float) -> None:
+    told = -1
+    while True:
+        nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
+        here = len(nodes)
+        if here >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
+            here = count_nodes(nodes)
+        if here >= wanted:
+            return
+        if time.monotonic() > until_s:
+            raise ConfigurationError(f"{here} of {wanted} nodes have joined the cluster before the timeout.")
+        if here != told:
+            print(f"{here} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
+            told = here
+        time.sleep(_POLL_INTERVAL_S)

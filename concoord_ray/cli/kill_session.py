@@ -1,0 +1,67 @@
+"""``concoord kill-session``: take from a process what it holds, as if it had died."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from functools import partial
+from typing import Any
+
+from concoord_ray.api import sessions
+from concoord_ray.cli.options import add_command
+from concoord_ray.cli.output import columns, duration, show
+from concoord_ray.cli.ps import grant_of, line_of, title_of
+from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.logs import printable
+from concoord_ray.protocol.reports import SessionUses
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = add_command(
+        subparsers,
+        anywhere,
+        "kill-session",
+        _kill_session,
+        help="take from a process what it holds, as if it had died",
+        description="End a session, as if its process had died: what it holds is released and goes to those who wait. "
+        "The process itself goes on, and its calls fail with SessionExpired; end it first if you can. A fencing token "
+        "is all that keeps it from writing on until then. On a terminal you are asked before.",
+    )
+    parser.add_argument("session", type=int, metavar="ID", help="its number, as 'concoord ps' shows it")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask")
+    parser.add_argument("--json", action="store_true", help="for programs: what was released, as JSON")
+    parser.set_defaults(watch=False)
+
+
+def _kill_session(options: argparse.Namespace) -> int:
+    """End the session, and print what was released. On a terminal, first ask the user, unless ``--yes`` is given."""
+    connect(options.address)
+    if not options.yes and sys.stdin.isatty():
+        uses = sessions.session_uses(options.session, ensemble=options.name)
+        print(_session_lines(uses, "holds", "Waiting calls"), file=sys.stderr)
+        print(f"End session {options.session}? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+            print("Nothing was changed.", file=sys.stderr)
+            return 1
+    show(options, partial(sessions.kill_session, options.session, ensemble=options.name), ended_as_text)
+    return 0
+
+
+def ended_as_text(uses: SessionUses) -> str:
+    """Return the output of ``kill-session``: what the ended session held, and how many of its calls were waiting."""
+    return _session_lines(uses, "is ended. It held", "Waiting calls that ended with SessionExpired")
+
+
+def _session_lines(uses: SessionUses, verb: str, waiting: str) -> str:
+    """Describe a session: its process, each object that it holds or held, and the number of its waiting calls."""
+    held = [(use, holder) for use in uses.used for holder in use.holders]
+    rows = [(title_of(use), f"for {duration(holder.for_s)}", grant_of(holder), line_of(holder)) for use, holder in held]
+    lines = [f"Session {uses.session} ({printable(uses.process)}) {verb}{':' if rows else ' nothing.'}"]
+    lines += columns(rows, "  ")
+    more = sum(use.n_holders for use in uses.used) - len(rows)
+    if more:
+        lines.append(f"  ... and {more:,} more")
+    if uses.n_waiting:
+        lines.append(f"{waiting}: {uses.n_waiting:,}.")
+    return "\n".join(lines)

@@ -1,0 +1,85 @@
+"""The options and arguments that several commands have, and what they stand for."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.api import lookup
+from concoord_ray.api.names import or_default
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.gcs import Plan
+from concoord_ray.errors import ConfigurationError, NoSuchObject
+
+#: Runs a subcommand, and returns its exit code.
+Run = Callable[[argparse.Namespace], int]
+#: ``add_command``, with its first two arguments given.
+AddCommand = Callable[..., argparse.ArgumentParser]
+OBJECT_HELP = "its name or its id, as 'concoord ls --all' shows them"
+
+
+def add_command(
+    subparsers: Any, anywhere: argparse.ArgumentParser, name: str, run: Run, *, is_of_one: bool = True, **texts: str
+) -> argparse.ArgumentParser:
+    """Add a subcommand that needs a cluster. If it ``is_of_one`` ensemble, ``--name`` says which."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(name, parents=[anywhere], **texts)
+    parser.set_defaults(run=run)
+    if is_of_one:
+        parser.add_argument("--name", default=or_default(), help="of the ensemble; default: %(default)s")
+    return parser
+
+
+def add_output_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of every command that shows a result."""
+    parser.add_argument("--json", action="store_true", help="for programs: everything that is known, as JSON")
+    parser.add_argument("--watch", action="store_true", help="look again and again, until Ctrl-C")
+    add_number(parser, "--interval", 2.0, (0.1, 86400), "how often --watch looks")
+
+
+def add_limit(parser: argparse.ArgumentParser) -> None:
+    """Add the option ``--limit``: how many objects to list, and how many holders and waiters of each."""
+    add_number(parser, "--limit", 10, (1, 100_000), "list so many objects, and of each so many holders and waiters")
+
+
+def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
+    """Add the option ``--timeout``, with ``text`` as its help."""
+    add_number(parser, "--timeout", 120.0, (0, 86400), text)
+
+
+def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
+    """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float."""
+    kind = type(default)
+    (least, most) = bounds
+
+    def parse(text: str) -> Any:
+        with contextlib.suppress(ValueError):
+            if least <= kind(text) <= most:
+                return kind(text)
+        raise argparse.ArgumentTypeError(f"{text!r}: give a number from {least:g} to {most:g}")
+
+    metavar = "N" if kind is int else "SECONDS"
+    parser.add_argument(flag, type=parse, default=default, metavar=metavar, help=f"{use}; default: %(default)g")
+
+
+def existing_plan(name: str) -> Plan:
+    """Return the identity and settings of the ensemble called ``name``. Raises ConfigurationError if there is none."""
+    plan = gcs.find_plan(name)
+    if plan is None:
+        raise ConfigurationError(
+            f"There is no ensemble called {name!r} on this cluster; those that exist: "
+            f"{', '.join(gcs.plan_names()) or 'none'}."
+        )
+    return plan
+
+
+def meanings_of(options: argparse.Namespace) -> list[str | int]:
+    """Return what the argument OBJECT may mean: a name, an id, or both, if an object has a number as its name."""
+    text: str = options.object
+    if not text.removeprefix("#").isdecimal():
+        return [text]
+    with contextlib.suppress(NoSuchObject):
+        lookup.get(text, ensemble=options.name)
+        return [text, int(text.removeprefix("#"))]
+    return [int(text.removeprefix("#"))]

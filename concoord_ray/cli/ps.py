@@ -1,0 +1,150 @@
+"""``concoord ps``: show who holds what, who waits for it, and who is in a deadlock."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import PurePath
+from typing import Any
+
+from concoord_ray.api import inspection
+from concoord_ray.cli.options import add_command, add_limit, add_output_options
+from concoord_ray.cli.output import columns, duration, show
+from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.logs import printable
+from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, Uses, Waiting
+
+#: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
+_TASK_CHARACTERS = 16
+#: So many deadlocks are printed, and so many waits of each; ``--json`` has all.
+_MOST_OF_DEADLOCKS = 10
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = add_command(
+        subparsers,
+        anywhere,
+        "ps",
+        _ps,
+        help="show who holds what, since when, and who waits for it",
+        description="Show who holds which lock, semaphore or queue item, since when, from which line and with which "
+        "fencing token, and who waits for it. Deadlocks come first, then the objects in which most calls wait. It "
+        "costs the ensemble little.",
+    )
+    add_limit(parser)
+    add_output_options(parser)
+
+
+def _ps(options: argparse.Namespace) -> int:
+    """Print who holds what, and who waits."""
+    connect(options.address)
+    show(options, partial(inspection.ps, ensemble=options.name, limit=options.limit), uses_as_text)
+    return 0
+
+
+def uses_as_text(uses: Uses) -> str:
+    """Return a line of totals, then a block for each deadlock and for each object."""
+    lines = [f"Objects in use: {uses.n_used:,} of {uses.n_objects:,}. Waiting calls: {uses.n_waiting:,}."]
+    if uses.may_miss_deadlocks:
+        lines.append("So many holders are waiting that not all were searched for deadlocks.")
+    lines += deadlock_lines(uses.deadlocks)
+    lines += object_lines(uses.used)
+    if uses.n_used > len(uses.used):
+        lines += ["", f"... and {uses.n_used - len(uses.used):,} more in use"]
+    return "\n".join(lines)
+
+
+def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
+    """Return a block for each deadlock, with two lines for each wait: who waits for what, and who has that."""
+    lines = []
+    for deadlock in deadlocks[:_MOST_OF_DEADLOCKS]:
+        waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
+        rows = []
+        for use, waiting in waits[:_MOST_OF_DEADLOCKS]:
+            holder = next((each for each in use.holders if _identity(each) != _identity(waiting)), use.holders[0])
+            others = f", like {use.n_holders - 1:,} more" if use.n_holders > 1 else ""
+            rows.append((_name(waiting), f"waits for {title_of(use)}", line_of(waiting), _session(waiting)))
+            rows.append((f"  {_name(holder)}", f"holds it{others}", line_of(holder), _session(holder)))
+        certain = "DEADLOCK: none of these can go on. To free the others, end one with 'concoord kill-session'."
+        lines += ["", f"Possible deadlock, but {deadlock.doubt}." if deadlock.doubt else certain, *columns(rows, "  ")]
+        if len(waits) > _MOST_OF_DEADLOCKS:
+            lines.append(f"  ... and {len(waits) - _MOST_OF_DEADLOCKS:,} more wait")
+    if len(deadlocks) > _MOST_OF_DEADLOCKS:
+        lines += ["", f"... and {len(deadlocks) - _MOST_OF_DEADLOCKS:,} more cycles"]
+    return lines
+
+
+def _identity(who: Holder | Waiting) -> tuple[int, str]:
+    return who.session, who.owner
+
+
+def object_lines(used: Iterable[ObjectUse]) -> list[str]:
+    """Return a block for each object: its name, its holders, and its waiting calls."""
+    used = list(used)
+    rows = [row for use in used for row in (*map(_holder, use.holders), *map(_waiting, use.waiting))]
+    table = iter(columns(rows, "  "))
+    lines = []
+    for use in used:
+        lines += ["", _title(use)]
+        for shown, count, what in ((use.holders, use.n_holders, "hold it"), (use.waiting, use.n_waiting, "wait")):
+            lines += [next(table) for _ in shown]
+            if count > len(shown):
+                lines.append(f"  ... and {count - len(shown):,} more {what}")
+    return lines
+
+
+def title_of(use: ObjectUse) -> str:
+    """Return an object's name and class."""
+    if not use.class_name:
+        return f"what a deleted object had (id {use.object_id})"
+    name = f"object {use.object_id}, without a name" if use.name is None else printable(use.name)
+    return f"{name} ({printable(use.class_name)})"
+
+
+def _title(use: ObjectUse) -> str:
+    held = f"held {use.n_holders:,} times" if use.n_holders > 1 else "held" if use.n_holders else "not held"
+    waiting = f", {use.n_waiting:,} waiting" if use.n_waiting else ""
+    return f"{title_of(use)}: {held}{waiting}"
+
+
+def _holder(holder: Holder) -> tuple[str, ...]:
+    return _name(holder), f"held {duration(holder.for_s)}", grant_of(holder), line_of(holder), _session(holder)
+
+
+def _waiting(waiting: Waiting) -> tuple[str, ...]:
+    return _name(waiting), f"waits {duration(waiting.for_s)}", call_of(waiting), line_of(waiting), _session(waiting)
+
+
+def grant_of(holder: Holder) -> str:
+    """Return the table cell for a holder's grant: its fencing token, or else its ``depth`` if above 1, or else ""."""
+    if holder.token is not None:
+        return f"token {holder.token}"
+    return f"{holder.depth} at once" if holder.depth > 1 else ""
+
+
+def call_of(waiting: Waiting) -> str:
+    """Return the method that a call waits in."""
+    return f"in {waiting.method}()" if waiting.method else ""
+
+
+def _name(who: Holder | Waiting) -> str:
+    """Return what people know a holder or waiter as: its ``name``, and its actor, its task or else its program."""
+    runs_in = f"actor {who.actor}" if who.actor else f"task {who.task}" if who.task else who.process.partition(", ")[0]
+    return runs_in if who.name is None else f"{who.name} ({runs_in})"
+
+
+def line_of(who: Holder | Waiting) -> str:
+    """Return the line that acquired or waits, without the file's folders; ``--json`` has those."""
+    return f"{PurePath(who.file).name}:{who.line} in {who.function}" if who.file else ""
+
+
+def _session(who: Holder | Waiting) -> str:
+    """Return the session of a holder or waiter, with its process and its thread or task in that process."""
+    own, _, ray_task = who.owner.partition(IN_TASK)
+    thread, _, task = own.partition("/")
+    parts = [who.process.rpartition(", ")[2], f"thread {thread}" if thread else "", f"task {task}" if task else ""]
+    parts.append(f"Ray task {ray_task[:_TASK_CHARACTERS]}" if ray_task else "")
+    return f"session {who.session}: {', '.join(filter(None, parts))}"

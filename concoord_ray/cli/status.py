@@ -1,0 +1,169 @@
+"""``concoord status``: show the members of an ensemble, and its faults."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from concoord_ray.api import ensemble, health
+from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.names import or_default
+from concoord_ray.cli.options import add_command, add_number, add_output_options, add_timeout
+from concoord_ray.cli.output import NODE_CHARACTERS, columns, show
+from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.cluster import gcs
+from concoord_ray.logs import printable
+
+_POLL_INTERVAL_S = 0.5
+_HEADINGS = ("ROLE", "INDEX", "STATE", "NODE", "PID", "ADDRESS", "APPLIED")
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = add_command(
+        subparsers,
+        anywhere,
+        "status",
+        _status,
+        help="show the members of an ensemble",
+        description="Show the members of an ensemble. The exit code is 1 if it has no leader, or no majority of its "
+        "acceptors.",
+    )
+    add_output_options(parser)
+    parser.add_argument(
+        "--wait-ready",
+        action="store_true",
+        help="wait until the ensemble runs at full strength, every replica has caught up, and the members are as well "
+        "spread as the cluster allows; exit with 1 if it is not in time",
+    )
+    add_number(parser, "--tolerate", 0, (0, 99), "also require that it survives the loss of N nodes")
+    add_timeout(parser, "--wait-ready waits so long")
+
+
+def _status(options: argparse.Namespace) -> int:
+    """Print the status. Return 1 if no call can be executed, or if ``--wait-ready`` or ``--tolerate`` is not met."""
+    connect(options.address)
+    until_s = time.monotonic() + (options.timeout if options.wait_ready else 0)
+
+    def suffices(status: EnsembleStatus) -> bool:
+        is_well = status.is_ready if options.wait_ready else status.is_healthy
+        return is_well and status.tolerates_node_failures >= options.tolerate
+
+    def is_final(status: EnsembleStatus) -> bool:
+        return suffices(status) or (status.is_ready and status.stays_on_head)  # No further node would be used.
+
+    def look() -> EnsembleStatus:
+        while time.monotonic() < until_s:
+            plan = gcs.find_plan(options.name)
+            if plan is not None and is_final(status := health.gather_status(plan)):
+                return status
+            time.sleep(_POLL_INTERVAL_S)
+        return ensemble.status(options.name)
+
+    return 0 if suffices(show(options, look, status_as_text, status_as_plain)) else 1
+
+
+def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
+    """Convert a status to a dictionary for JSON. Addresses become "host:port", and states and faults become text."""
+
+    def plain(member: MemberStatus) -> dict[str, Any]:
+        address = None if member.address is None else str(member.address)
+        return dataclasses.asdict(member) | {"address": address, "state": state_of(member)}
+
+    fields: dict[str, Any] = msgspec.to_builtins(status)
+    fields.update(has_quorum=status.has_quorum, is_ready=status.is_ready)
+    fields.update(problem=problem_of(status) or None, faults=faults_of(status))
+    fields["leader"] = None if status.leader is None else plain(status.leader)
+    for role in ("replicas", "acceptors", "registries", "gateways"):
+        fields[role] = [plain(member) for member in getattr(status, role)]
+    return fields
+
+
+def status_as_text(status: EnsembleStatus) -> str:
+    """Return a headline, a line for each member, and a line for each fault."""
+    lines = columns([_HEADINGS, *(tuple(_cells(member)) for member in _members(status))])
+    leader = "" if status.leader is None else f"replica {status.leader.index} leads, a majority of acceptors votes."
+    headline = f"Ensemble {status.name!r}, epoch {status.epoch}: {problem_of(status) or leader}"
+    if status.is_healthy:
+        domains = (
+            "" if status.tolerates_domain_failures is None else f"; failure domains: {status.tolerates_domain_failures}"
+        )
+        lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
+        lines += [f"Warning: {warning}" for warning in status.warnings]
+    if status.release is not None:
+        callers = ", ".join(f"{count} of {release}" for release, count in sorted(status.callers.items()))
+        lines.append(f"Release {status.release}{f'; callers: {callers}' if callers else ''}.")
+    if status.archive_lag_s is not None:
+        lines.append(f"Lag of the archive: {status.archive_lag_s:.1f} s.")
+    if (load := status.load).methods:
+        shares = ", ".join(f"{printable(each.method)} {each.share:.0%}" for each in load.methods)
+        lines.append(f"The executor was busy for {load.busy:.0%} of the last {load.period_s:.0f} s: {shares}.")
+        for what, busiest in (("object", load.objects), ("caller", load.callers)):
+            lines += [f"  {share:4.0%} {what}: {printable(it)}" for it, share in busiest if share >= busiest[0][1] / 10]
+    lines += [f"Note: {printable(note)}" for note in status.notes]
+    return "\n".join([headline, *lines, *map(printable, faults_of(status))])
+
+
+def _members(status: EnsembleStatus) -> tuple[MemberStatus, ...]:
+    return (*status.replicas, *status.acceptors, *status.registries, *status.gateways)
+
+
+def faults_of(status: EnsembleStatus) -> list[str]:
+    """Return a line for each distinct fault, naming the members that have it, then one for each quarantined object.
+
+    The faults of members that cannot serve come first.
+    """
+    faulty: dict[str, list[str]] = {}
+    for member in sorted(_members(status), key=lambda member: member.alive):
+        faults = [member.fault] if member.fault else []
+        if member.executing is not None:
+            faults.append(f"executing for long: {member.executing}")
+        if member.role == "acceptor" and member.alive and not member.in_view:
+            faults.append("started without data, and does not vote before a view change")
+        for fault in faults:
+            faulty.setdefault(fault, []).append(f"{member.role} {member.index}")
+    return [f"{', '.join(who)}: {fault}" for fault, who in faulty.items()] + list(map(str, status.quarantined))
+
+
+def problem_of(status: EnsembleStatus) -> str:
+    """Return why no call is answered, and what to do; empty if the ensemble is healthy."""
+    recover = "concoord recover" + ("" if status.name == or_default() else f" --name {status.name}")
+    if status.is_guest and not status.is_healthy:
+        return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
+    if not status.has_quorum:
+        return (
+            f"NO MAJORITY of acceptors votes, no call is executed. Bring the others back: their last known state is "
+            f"shown below. Only if they are lost for good, or started without data, go on with what is left: {recover}"
+        )
+    if status.leader is None:
+        return "NOBODY LEADS, no call is executed. The replicas elect a leader by themselves: look again in a moment."
+    return ""
+
+
+def _cells(member: MemberStatus) -> Iterator[str]:
+    is_gateway = member.role == "gateway"
+    yield member.role
+    yield "" if is_gateway else str(member.index)  # A gateway is identified by its node.
+    yield state_of(member)
+    yield (member.node_id or "")[:NODE_CHARACTERS]
+    yield "" if member.pid is None else str(member.pid)
+    yield "" if member.address is None else str(member.address)
+    yield "" if member.applied_slot is None else str(member.applied_slot)
+
+
+def state_of(member: MemberStatus) -> str:
+    """Return the state of a member in a few words."""
+    if not member.alive:
+        return "does not answer" if member.fault is None else "cannot serve"
+    if member.executing is not None:
+        return "is busy"
+    if member.role == "replica":
+        return "leads" if member.is_leader else "follows"
+    if member.role == "acceptor":
+        return "votes" if member.in_view else "does not vote"
+    return "serves"
