@@ -46,7 +46,9 @@ from concoord_ray.api.handle import Handle, resolved, resolved_async
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.spread_families import check_list, find_complete, linked, note_list
 from concoord_ray.client.call_sites import own_site
-from concoord_ray.client.calls import GIVES_BACK, current_owner, sent_arguments
+from concoord_ray.client.caller_names import current_owner
+from concoord_ray.client.calls import sent_arguments
+from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.client_on_ray.ensemble_connection import (
     EnsembleConnection,
     connection_to,

@@ -22,12 +22,15 @@ from typing_extensions import override
 from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
 from concoord_ray.client import calls
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.calls import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall, current_owner, sent_arguments
-from concoord_ray.client.client import Client
-from concoord_ray.client.context_managers import MakeCall, ObjectManager, checked_timeout
+from concoord_ray.client.caller_names import current_owner
+from concoord_ray.client.calls import sent_arguments
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
+from concoord_ray.client.handle_base import HandleBase, checked_timeout
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import KeyIterator
+from concoord_ray.client.pending_call import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import (
     EnsembleConnection,
@@ -296,10 +299,10 @@ class Method(Generic[P, R]):
             arguments = RefArguments(connection, refs, used, functools.partial(self._with_values, args, kwargs))
         call = PendingCall(
             self._command(connection.client, args, kwargs, used, owner),
-            self._is_readonly,
-            self._flags,
-            self._timeout_s,
-            self._wait_s(args, kwargs) if self._flags & PARKS else None,
+            readonly=self._is_readonly,
+            flags=self._flags,
+            timeout_s=self._timeout_s,
+            wait_s=self._wait_s(args, kwargs) if self._flags & PARKS else None,
             is_blocked=is_blocked,
             line=line,
             about=self._handle._info,
@@ -354,7 +357,9 @@ class Method(Generic[P, R]):
             check_ensemble(used, client.boot.name)
             needed = family_keys(used, needed)
         added = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
-        return Call(self._object_id, self._name, owner, encoded, (), key, None, needed, block, False, added)
+        return Call(
+            self._object_id, self._name, owner, encoded, key=key, family_keys=needed, block=block, addition=added
+        )
 
 
 class _GivingBack(Method[P, R]):
@@ -369,7 +374,7 @@ class _GivingBack(Method[P, R]):
             positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_connection().client
             command = self._command(client, positional, keywords)
-            call = PendingCall(command, False, self._flags, self._timeout_s, about=self._handle._info)
+            call = PendingCall(command, flags=self._flags, timeout_s=self._timeout_s, about=self._handle._info)
             client.run(call)
             result: R = call.result()
             return result
@@ -406,7 +411,7 @@ def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
     return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
 
 
-class Handle(ObjectManager, Reference, Generic[T]):
+class Handle(HandleBase, Reference, Generic[T]):
     """A reference to a replicated object. Its attributes are the object's public methods.
 
     ``len(handle)``, ``handle[key]``, ``x in handle`` and the like are calls too, if the object's class supports them. A
@@ -785,7 +790,7 @@ def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) ->
         counted_ref.hold(connection.client, at_once=True)
 
 
-#: Operators that a handle forwards as calls. ``ObjectManager`` provides ``with``, and a handle is always true.
+#: Operators that a handle forwards as calls. ``HandleBase`` provides ``with``, and a handle is always true.
 _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
 
 

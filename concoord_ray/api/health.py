@@ -20,7 +20,7 @@ from concoord_ray.api.status_warnings import (
     starvation_notes,
 )
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import connection_to, find_relay
 from concoord_ray.cluster import actors, archive_requests, gcs, placement
 from concoord_ray.cluster.gcs import Plan, Run

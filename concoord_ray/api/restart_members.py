@@ -36,7 +36,7 @@ from concoord_ray.api.names import or_default
 from concoord_ray.archive import ownership
 from concoord_ray.archive.manifest import Successor
 from concoord_ray.archive.ownership import Begin, OwnershipState, Release, Secret
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
 from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
 from concoord_ray.cluster.gcs import Phase, Plan, Run

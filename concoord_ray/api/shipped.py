@@ -10,8 +10,8 @@ from typing_extensions import override
 
 from concoord_ray.api.decorator import replicated
 from concoord_ray.api.handle import Handle, Method
-from concoord_ray.client.calls import GIVES_BACK
 from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
+from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.objects import PLAIN, SUBCLASSES
 from concoord_ray.objects.locks import Lock as PlainLock

@@ -16,7 +16,7 @@ from concoord_ray.api.ensemble import advising_take_over
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of
 from concoord_ray.client.call_sites import own_site
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
 from concoord_ray.pickling.class_resolution import package_of
 from concoord_ray.pickling.code_versions import OtherPython, found_at, pin

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.pickling.values import encode_arguments, encode_class
 from concoord_ray.protocol.callers import Scope

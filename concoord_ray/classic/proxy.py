@@ -27,10 +27,12 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
-from concoord_ray.client.calls import current_owner, name_callers_by, sent_arguments
-from concoord_ray.client.client import Client
-from concoord_ray.client.context_managers import MakeCall, ObjectManager
+from concoord_ray.client.caller_names import current_owner, name_callers_by
+from concoord_ray.client.calls import sent_arguments
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import origin_of
+from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
@@ -231,7 +233,7 @@ class _ProxiedObject(NamedTuple):
         return encoded
 
 
-class Proxy(ObjectManager, Reference):
+class Proxy(HandleBase, Reference):
     """A replicated object, for a process that knows an address of its ensemble. Thread-safe.
 
     A proxy that is passed as an argument reaches the method as the object itself. A proxy can be pickled, but its

@@ -8,8 +8,8 @@ Ray actor, since the thread that made it may start the thread that makes the nex
 A call *has had its turn* once it has been executed, even if it then waits in its object. Reads bypass the log, so each
 pair of calls is kept in order by another means:
 
-- **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``session``), and the
-  state machine executes it only after the first.
+- **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``request_retries``),
+  and the state machine executes it only after the first.
 - **Write, then read.** The read waits here until the write has had its turn.
 - **Read, then write.** The write waits here for the read's reply. So a caller that alternates between the two pays a
   round trip for each call. A read of a shipped class avoids that by going through the log, if it is still waiting
@@ -25,7 +25,7 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.protocol.commands import Call
 
 #: A set of calls in order. Unlike a dict, it finds its first item quickly after many were removed from the front.

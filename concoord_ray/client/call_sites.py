@@ -35,11 +35,11 @@ def calling_line() -> SourceLine:
 
 def own_site() -> CallSite:
     """Return the site of the line that has called into this package, for a command that does not wait."""
-    return call_site(calling_line(), "", "", False, False)
+    return call_site(calling_line(), "", "", is_blocked=False, has_timeout=False)
 
 
 @functools.lru_cache(maxsize=1024)
-def call_site(line: SourceLine, task: str, actor: str, is_blocked: bool, has_timeout: bool) -> CallSite:
+def call_site(line: SourceLine, task: str, actor: str, *, is_blocked: bool, has_timeout: bool) -> CallSite:
     """Return a ``CallSite`` that can always be encoded, even if a file's name is not valid UTF-8."""
     file, number, function, in_block = line
     file, function, task, actor = (

@@ -1,4 +1,4 @@
-"""``with`` statements over replicated objects, grants, and other methods that run in the process of the caller.
+"""``with`` statements over replicated objects, and the values that name a grant, such as that of ``lock.holding()``.
 
 A block is entered only with a grant, and raises GrantLost at its end if the grant did not last that long. The object's
 class declares which of its methods a block calls (``runtime.methods.with_block``).
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import logging
 import numbers
 import os
@@ -26,27 +25,26 @@ import time
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.call_tracker import NO_RESULT
-from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, PendingCall, current_owner, unpack
-from concoord_ray.client.client import Client
+from concoord_ray.client.caller_names import current_owner
+from concoord_ray.client.calls import unpack
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client.current_grant import BlockContext
+from concoord_ray.client.pending_call import AWAITS_LOSS, GIVES_BACK, NO_RESULT, PARKS, PendingCall
 from concoord_ray.errors import (
     LOST_BY,
     CallTimeout,
     GrantLost,
     NoSuchObject,
     OutcomeUnknown,
-    Quarantined,
     SessionExpired,
 )
 from concoord_ray.protocol.callers import IN_TASK, BlockId
-from concoord_ray.protocol.commands import BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
+from concoord_ray.protocol.commands import BlockCalls, Call, ObjectInfo
 from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.signatures import seconds_of
@@ -57,12 +55,19 @@ logger = logging.getLogger(__name__)
 #: Makes a call from method name and arguments, in the name of one caller.
 MakeCall = Callable[[str, tuple[Any, ...], dict[str, Any]], Call]
 
-#: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
-_PLAIN_BLOCK, _FENCED_BLOCK = BlockCalls("acquire", "release"), BlockCalls("acquire_fenced", "release", "token")
-_GUARDED = int(MethodFlag.GUARDED)
 #: The errors for which a method of a grant returns True instead.
 _MEAN_TRUE = {"lost": (GrantLost,)}
 _ONCE = "A value names one grant: call holding(), read() or write() again for each."
+
+
+class HandleOrProxy(Protocol):
+    """The object to which a method belongs that runs in the caller's process, such as ``wait_for`` or ``watch``."""
+
+    def concoord_info(self) -> ObjectInfo:
+        """Return the object's description."""
+
+    def concoord_caller(self) -> tuple[Client, MakeCall]:
+        """Return the client, and a function that makes a command from a method's name and arguments."""
 
 
 class Taking(NamedTuple):
@@ -91,7 +96,7 @@ class Taking(NamedTuple):
         context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact)
         command = replace(command, block=context.id)
         timeout_s = wait_s if self.is_guarded else None
-        return PendingCall(command, False, PARKS, timeout_s, wait_s, about=self.objects[0]), context
+        return PendingCall(command, flags=PARKS, timeout_s=timeout_s, wait_s=wait_s, about=self.objects[0]), context
 
     def is_grant(self, result: Any) -> bool:
         """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
@@ -156,7 +161,7 @@ class _BlockState:
         This has no effect if the release has started already, or if the acquire has raised an error.
         """
         self.context.leave()
-        if not self.acquire.has_raised:
+        if not self.acquire.needs_no_cancel:
             client.tracker.cancel(self.release or self.acquire)
         self.acquire.is_taken = True
 
@@ -306,18 +311,18 @@ class ContextManager:
         except Exception:
             # An item that cannot be unpickled here stays delivered, so that the attempt counts. Cancelling the call
             # would put the item at the front of its queue, again and again.
-            block.acquire.has_raised = taking.calls.reports_errors
+            block.acquire.needs_no_cancel = taking.calls.reports_errors
             raise
         if not taking.is_grant(grant):
-            block.acquire.has_raised = True
+            block.acquire.needs_no_cancel = True
             within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
-        release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), False, GIVES_BACK)
+        release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), flags=GIVES_BACK)
         release.about = block.acquire.about
         release.session = ending.session  # In a later session it could release another caller's grant.
         if not taking.calls.leave:  # There is nothing to give back, so the block ends without a call.
             release.end(NO_RESULT)
-            block.acquire.has_raised = True
+            block.acquire.needs_no_cancel = True
         block.release = release
         block.grant = grant
         block.release_each = taking.release_each
@@ -353,7 +358,7 @@ class ContextManager:
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         assert type(release.command) is Call
         if (task := release.command.owner.partition(IN_TASK)[2]) and task not in client.tracker.tasks:
-            block.acquire.has_raised = True  # The grant is back already. A release would add a permit.
+            block.acquire.needs_no_cancel = True  # The grant is back already. A release would add a permit.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
             release.command = taking.release(block.context.id, block.grant, error)
@@ -408,62 +413,6 @@ def _raise_if_lost(error: Exception, text: str, release_rest: Callable[[], None]
 _INTERRUPTED = KeyboardInterrupt("the with block was interrupted")
 
 
-class ObjectManager(ContextManager):
-    """Base of handles and proxies. They can be entered if the object has acquire and release, as in ``threading``."""
-
-    def concoord_info(self) -> ObjectInfo:
-        """Return the object's id, name, class and methods."""
-        raise TypeError(f"{type(self).__name__} does not say which methods it has")
-
-    def concoord_caller(self) -> tuple[Client, MakeCall]:
-        """Return the client, and a function that makes the object's commands for the current caller."""
-        raise TypeError(f"{type(self).__name__} does not say how it is called")
-
-    @override
-    def concoord_taking(self) -> Taking:
-        """Use the methods of a lock, with ``acquire_fenced`` if it exists, or the block that the class declares."""
-        methods = self.concoord_info().methods
-        if missing := [name for name in ("acquire", "release") if name not in methods]:
-            if isinstance(declared := self.concoord_info().about.in_caller.get("__enter__"), BlockCalls):
-                return self.concoord_taking_by(declared, {})
-            raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
-        return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, {})
-
-    @override
-    def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
-        is_guarded = bool(kwargs and self.concoord_info().methods.get(calls.enter, 0) & _GUARDED)
-        return Taking(*self.concoord_caller(), calls, (self.concoord_info(),), (), kwargs, is_guarded)
-
-    def concoord_in_caller(self, name: str) -> Any:
-        """Return a method that runs in this process, as the object's class has declared it."""
-        how = self.concoord_info().about.in_caller.get(name)
-        if how is None:  # The object is of an earlier release, and frozen since then.
-            raise Quarantined(f"{self!r} is quarantined. Resume it, and then get it again with concoord.get(...).")
-        if isinstance(how, BlockCalls):
-            return ForWith(self, name, how)
-        from concoord_ray.client.watch import WatchMethod  # noqa: PLC0415  # It would slow every first call.
-
-        return WaitFor(self) if isinstance(how, WaitLoop) else WatchMethod(self)
-
-
-def checked_timeout(timeout: Any) -> float | None:
-    """Return a call's timeout as a float. Raises TypeError or ValueError if it is not a positive number of seconds."""
-    if timeout is None:
-        return None
-    if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
-        raise TypeError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, or None for no limit; not a "
-            f"{type(timeout).__name__}"
-        )
-    limit: Any = timeout
-    if not 0 < limit <= threading.TIMEOUT_MAX:
-        raise ValueError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, at most {threading.TIMEOUT_MAX:.0f}, "
-            f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
-        )
-    return float(limit)
-
-
 def _add_note(error: BaseException, note: str) -> None:
     """Do what ``BaseException.add_note`` does, which Python 3.10 does not have."""
     try:
@@ -472,63 +421,7 @@ def _add_note(error: BaseException, note: str) -> None:
         logger.warning("%s", note)
 
 
-# Methods that run in the caller's process, by means of the object's other methods.
-
-
-def _timeouts(timeout: float | None) -> Iterator[float | None]:
-    """Yield the timeout for each of several waits that share ``timeout``, which starts with the first of them."""
-    while timeout is None:
-        yield None
-    until_s = time.monotonic() + timeout
-    while (left_s := until_s - time.monotonic()) > 0:
-        yield left_s
-
-
-class WaitFor:
-    """The ``wait_for`` method of a condition."""
-
-    def __init__(self, condition: ObjectManager) -> None:
-        self._condition = condition
-        self._about = condition.concoord_info()
-
-    def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
-        """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
-        client, make = self._condition.concoord_caller()
-        result = predicate()
-        for left_s in () if result else _timeouts(timeout):
-            wait = make("wait", (), {"timeout": left_s})
-            is_notified = client.call(wait, flags=PARKS, wait_s=seconds_of(left_s), about=self._about)
-            if (result := predicate()) or is_notified is False:
-                break
-        return result
-
-    def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
-        """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
-        return self._loop(*self._condition.concoord_caller(), predicate, timeout, calling_line())
-
-    def remote(self, *_: Any, **__: Any) -> NoReturn:
-        """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
-        raise TypeError(
-            "The predicate of wait_for runs in the calling process, so there is no ObjectRef for it: call "
-            "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
-        )
-
-    async def _loop(
-        self, client: Client, make: MakeCall, predicate: Callable[[], Any], timeout: float | None, line: SourceLine
-    ) -> Any:
-        result = await _value(predicate)
-        for left_s in () if result else _timeouts(timeout):
-            wait = make("wait", (), {"timeout": left_s})
-            wait_s = seconds_of(left_s)
-            is_notified = await client.call_async(wait, flags=PARKS, wait_s=wait_s, line=line, about=self._about)
-            if (result := await _value(predicate)) or is_notified is False:
-                break
-        return result
-
-
-async def _value(predicate: Callable[[], Any]) -> Any:
-    result = predicate()
-    return await result if inspect.isawaitable(result) else result
+# ``holding()`` and the like, and the values that they return.
 
 
 class Acquisition(ContextManager):
@@ -671,7 +564,7 @@ class GrantValue(Acquisition):
             return replace(command, block=grant)
         if is_release and block.release is not None:  # Leave nothing to do for the end of the block.
             block.release.end(NO_RESULT)
-            block.acquire.has_raised = self._is_released = True
+            block.acquire.needs_no_cancel = self._is_released = True
             block.context.leave()
         if client.tracker.session_id not in (None, grant.session):
             raise SessionExpired("The session that held it has ended.")

@@ -20,8 +20,8 @@ from types import FrameType
 
 from msgspec.structs import replace
 
-from concoord_ray.client.calls import TAKES
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import TAKES
 from concoord_ray.protocol.callers import IN_TASK, NO_JOB, BlockId
 from concoord_ray.protocol.commands import ObjectInfo
 

@@ -20,8 +20,10 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 
-from concoord_ray.client.call_tracker import CallTracker
-from concoord_ray.client.calls import KEEP_CPU_S, PARKS, PendingCall, is_resident
+from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.caller_names import is_resident
+from concoord_ray.client.pending_call import PARKS, PendingCall
+from concoord_ray.client.sleep_and_wake import KEEP_CPU_S
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
 from concoord_ray.net.blocking_connection import BlockingConnection

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator
 
-from concoord_ray.client.calls import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import MethodFlag, ObjectInfo, WatchLoop
 

@@ -1,4 +1,4 @@
-"""``LeaderClient``, the base of clients and gateways, sends requests to the leader until they are answered."""
+"""``LeaderConnection``, the base of clients and gateways, sends requests to the leader until they are answered."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 from typing_extensions import override
 
-from concoord_ray.client.session import Absence, Ending, RequestSender, ToReplica
+from concoord_ray.client.leader_tracking import Absence
+from concoord_ray.client.request_retries import Ending, RequestSender, ToReplica
 from concoord_ray.errors import OtherVersion
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
@@ -20,7 +21,7 @@ from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
 _TICK_INTERVAL_S = 0.1
 
 
-class LeaderClient(MessageHandler):
+class LeaderConnection(MessageHandler):
     """Connects to every replica in the directory, and sends requests to the leader."""
 
     def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sharded_families import ShardsReached
 from concoord_ray.protocol.commands import ListObjects, ListUses, decode_plain
 from concoord_ray.protocol.family_keys import key_of

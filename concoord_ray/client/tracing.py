@@ -12,7 +12,7 @@ from functools import partial
 
 from opentelemetry import trace
 
-from concoord_ray.client.session import Ending
+from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import CallCancelled
 from concoord_ray.pickling.exceptions import error_summary
 from concoord_ray.protocol.client_messages import Reply

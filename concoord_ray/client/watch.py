@@ -6,16 +6,17 @@ import contextlib
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Any, NoReturn, Protocol, TypeVar
+from collections.abc import Iterator
+from typing import Any, NoReturn, TypeVar
 
 from typing_extensions import override
 
-from concoord_ray.client.calls import PARKS
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.context_managers import HandleOrProxy
+from concoord_ray.client.pending_call import PARKS
 from concoord_ray.errors import CallTimeout, HistoryLost, OutcomeUnknown, ResultTooLarge
 from concoord_ray.protocol.changes import Change, Watch
-from concoord_ray.protocol.commands import Call, ObjectInfo
+from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.signatures import seconds_of
 
 K = TypeVar("K")
@@ -23,24 +24,15 @@ V = TypeVar("V")
 
 #: Each ``changes`` call asks for as many changes as the user consumes in a second, within these bounds. So a fast user
 #: catches up with a burst in few calls, and a slow one still calls often enough to count as an active reader.
-_FEWEST, _MOST = 100, 10_000
-
-
-class _WatchedHandle(Protocol):
-    """The handle or proxy of a watched object."""
-
-    def concoord_info(self) -> ObjectInfo:
-        """Return the object's description."""
-
-    def concoord_caller(self) -> tuple[Client, Callable[[str, tuple[Any, ...], dict[str, Any]], Call]]:
-        """Return the client, and a function that makes a command from a method's name and arguments."""
+_FEWEST = 100
+_MOST = 10_000
 
 
 class _WatchByCalls(Watch[K, V]):
     """An iterator over an object's changes. When its buffer is empty, it calls the object's ``changes`` method."""
 
     def __init__(
-        self, watched: _WatchedHandle, ensemble: str, reader: dict[str, Any], after: int, timeout: float | None
+        self, watched: HandleOrProxy, ensemble: str, reader: dict[str, Any], after: int, timeout: float | None
     ) -> None:
         """``reader`` has the keywords that tell the object who reads, and which keys."""
         self.version = after
@@ -50,7 +42,8 @@ class _WatchByCalls(Watch[K, V]):
         self._timeout_s = timeout
         self._received: deque[Change[K, V]] = deque()
         #: The number of changes in the last reply, and when it arrived.
-        self._count, self._received_s = 0, 0.0
+        self._count = 0
+        self._received_s = 0.0
         #: The most changes to ask for. It is lowered if they do not fit into a reply.
         self._most = _MOST
 
@@ -117,7 +110,7 @@ def _new_reader(**only: Any) -> dict[str, Any]:
 class WatchMethod:
     """The ``watch`` method of a handle or proxy."""
 
-    def __init__(self, watched: _WatchedHandle) -> None:
+    def __init__(self, watched: HandleOrProxy) -> None:
         self._watched = watched
 
     def __call__(

@@ -39,7 +39,10 @@ import ray
 from typing_extensions import override
 
 from concoord_ray.client import calls
-from concoord_ray.client.client import Client
+from concoord_ray.client.caller_names import name_callers_by
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.actors import RayDiscovery, describe, find_actor
 from concoord_ray.cluster.gcs import Plan
@@ -89,7 +92,7 @@ class EnsembleConnection:
 
     #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
     #: function to run when the call has ended.
-    make_ref: Callable[[calls.PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
+    make_ref: Callable[[PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
     #: The ids of other ensembles of this lineage whose handles this process has used with this connection.
     relatives: frozenset[str] = frozenset()
     #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
@@ -187,7 +190,7 @@ class EnsembleConnection:
         client = self.client
         gateway = self.client.tracker.gateway
         began_s = ask_at_s = time.monotonic()
-        sleeper = calls.Sleeper()
+        sleeper = Sleeper()
         while (member := gateway.member) is None and not (client.is_on_loop or client.is_closed):
             now_s = time.monotonic()
             if now_s > began_s + _GATEWAY_TIMEOUT_S:
@@ -549,7 +552,7 @@ def _forget_in_child() -> None:
 def name_callers() -> None:
     """In a Ray worker, identify each caller by its Ray task. A driver runs no tasks, so nothing changes there."""
     if is_worker():
-        calls.name_callers_by(TASKS)
+        name_callers_by(TASKS)
 
 
 name_callers()  # At import, so that even a task's first call is identified by that task.

@@ -21,16 +21,8 @@ from typing import Any, cast
 
 import ray
 
-from concoord_ray.client.calls import (
-    GIVES_BACK,
-    PARKS,
-    EncodedError,
-    PendingCall,
-    for_reader,
-    handles_in,
-    has_handles,
-    portable,
-)
+from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, portable
+from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.client_on_ray.gateway_refs import new_ref
 from concoord_ray.client_on_ray.ref_arguments import RefArguments

@@ -14,7 +14,7 @@ from typing import Any, cast
 import ray
 from msgspec.structs import replace
 
-from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.values import check_ensemble, encode, family_keys

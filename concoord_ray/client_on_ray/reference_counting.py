@@ -17,9 +17,10 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from concoord_ray.client.calls import GIVES_BACK, PausingTimeout, PendingCall
-from concoord_ray.client.client import Client, Finalizer
+from concoord_ray.client.client_thread import Client, Finalizer
 from concoord_ray.client.fast_path import in_background
+from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connections
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import QuorumLost

@@ -14,7 +14,7 @@ import contextlib
 import logging
 import time
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.cluster import actors, gcs
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.paxos.messages import Role

@@ -26,7 +26,7 @@ from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 
 if TYPE_CHECKING:
-    from concoord_ray.client.client import Client
+    from concoord_ray.client.client_thread import Client
     from concoord_ray.state_machine.state_machine import StateMachine
 
 logger = logging.getLogger(__name__)

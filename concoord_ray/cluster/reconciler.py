@@ -26,7 +26,7 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.cluster import actors, gcs, placement
 from concoord_ray.cluster.directory_watch import DirectoryWatch
 from concoord_ray.cluster.ended_jobs import keep_reporting

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from concoord_ray.client.calls import Sleeper
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.cluster import archive_requests
 from concoord_ray.errors import (
     ArchiveUnavailable,

@@ -710,7 +710,7 @@ class _Attempt:
 
 
 class WorkerTasks:
-    """Tracks the one task that this worker runs at a time. It implements ``client.calls.RayTasks``.
+    """Tracks the one task that this worker runs at a time. It implements ``client.caller_names.RayTasks``.
 
     A worker's main thread is in Ray's ``main_loop``. It runs a task while there is a Python frame above that loop: the
     task's function. A function that is compiled to C has no frame, so a task also runs while the process has its title.

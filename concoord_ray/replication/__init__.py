@@ -15,7 +15,7 @@ then reads. A command above 256 kB is attached to its messages instead of being 
 
 **Every queue has a bound.** From the caller to the executor and back, they are:
 
-- ``client.calls.Window``: a process's calls in flight, and the bytes of their arguments.
+- ``client.in_flight_limit.Window``: a process's calls in flight, and the bytes of their arguments.
 - ``service.Backlog``: the commands that the leader has accepted and not yet executed.
 - ``service.Readings``: the reads that the leader has not yet answered.
 - ``roles.messenger.PeerSender``: large values on their way to one member.

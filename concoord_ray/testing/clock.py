@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Hashable
 from time import monotonic_ns, sleep  # A test may put mocks into the module.
 
-from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import ConcoordError
 from concoord_ray.testing.replica import InProcessReplica
 

@@ -21,8 +21,8 @@ from typing_extensions import override
 
 from concoord_ray.api import import_time_handles
 from concoord_ray.api.sessions import kill_session
-from concoord_ray.client.calls import GIVES_BACK, PARKS, PendingCall
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, standing_in
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.settings import config_of

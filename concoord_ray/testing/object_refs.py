@@ -19,9 +19,9 @@ from unittest import mock
 
 import ray
 
-from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.client import Client
-from concoord_ray.client.session import Failed
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import CallCancelled
 from concoord_ray.pickling.exceptions import as_cause, error_text
 from concoord_ray.protocol.client_messages import Reply

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Member, Role

@@ -20,9 +20,10 @@ import uvloop
 
 import concoord_ray as concoord
 from concoord_ray.client.calls import unpack
-from concoord_ray.client.client import Hints
-from concoord_ray.client.leader_connection import LeaderClient
-from concoord_ray.client.session import ClientSession, Ending
+from concoord_ray.client.client_thread import Hints
+from concoord_ray.client.leader_connection import LeaderConnection
+from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.session import ClientSession
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import actors
 from concoord_ray.protocol.client_messages import Kept, Request
@@ -186,7 +187,7 @@ def costs() -> None:
         concoord.shutdown(name)
 
 
-class _Sessions(LeaderClient):
+class _Sessions(LeaderConnection):
     """The connections of one client with many sessions, each of which has one waiting call."""
 
     def __init__(self, count: int, wait: Call) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.held_calls import allows_out_of_order
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, Overloaded, QuorumLost
 from concoord_ray.objects import Counter, Lock, Map, Queue
 from concoord_ray.protocol.client_messages import Busy, Leading, NotLeader, Read, Reply, Request
@@ -31,7 +31,7 @@ from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
-from tests.client.test_call_tracker import SESSION, Process
+from tests.client.test_call_lifecycle import SESSION, Process
 from tests.support.roles import LEADER, Sent
 
 FIRST = ObjectInfo(1, None, "Plain", {"write": 0})
@@ -52,7 +52,7 @@ class Caller(Process):
     ) -> PendingCall:
         """Start a call, which is a read if its name begins with "r". ``more`` are attributes of the call."""
         command = Call(about.object_id, name, more.pop("owner", "1"), b"")
-        call = PendingCall(command, name.startswith("r"), flags, is_blocked=waits, about=about)
+        call = PendingCall(command, readonly=name.startswith("r"), flags=flags, is_blocked=waits, about=about)
         vars(call).update(more)
         self.step(self.tracker.begin, call)
         return call

@@ -19,8 +19,8 @@ import pytest
 
 from concoord_ray.api import handle
 from concoord_ray.api.handle import Handle
-from concoord_ray.client.calls import PendingCall
 from concoord_ray.client.fast_path import PATIENCE_S, FastConnection, in_background
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.net.frames import FrameParser, frame
 from concoord_ray.net.handshake import ConnectorHandshake

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from concoord_ray.client import gateway as gateway_module
-from concoord_ray.client.call_tracker import CallTracker
-from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.gateway import GatewayRole
-from concoord_ray.client.session import Failed
+from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
@@ -22,7 +22,7 @@ from concoord_ray.protocol.client_messages import Leading, NotLeader, Reply, Req
 from concoord_ray.protocol.commands import PLAIN, Entry, MethodFlag, Outcome, encode_plain
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
 from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
-from tests.client.test_call_tracker import Process, acquire
+from tests.client.test_call_lifecycle import Process, acquire
 from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.usefixtures("sent")

@@ -13,7 +13,8 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.api.handle import Handle
 from concoord_ray.client import calls
-from concoord_ray.client.session import Failed
+from concoord_ray.client.pending_call import AWAITS_LOSS, PARKS
+from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import CallTimeout, GrantLost, NoSuchObject, ObjectHeld, OutcomeUnknown, SessionExpired
 from concoord_ray.objects.locks import Condition, Lock, RLock
 from concoord_ray.objects.semaphores import Semaphore
@@ -266,7 +267,7 @@ def test_an_object_is_neither_deleted_nor_reset_while_it_is_held(ensemble: Local
 def test_a_forced_deletion_is_a_loss_for_those_who_await_one(ensemble: LocalEnsemble) -> None:
     lock = ensemble.make(Lock)
     token = lock.acquire_fenced()
-    lost = ensemble.client.submit(calling(lock._info.object_id, "lost", token), flags=calls.PARKS | calls.AWAITS_LOSS)
+    lost = ensemble.client.submit(calling(lock._info.object_id, "lost", token), flags=PARKS | AWAITS_LOSS)
     ensemble.settle()
     concoord.delete(lock, force=True)
     assert lost.result(20) is True
@@ -289,7 +290,7 @@ def test_a_multilock_that_has_lost_one_lock_by_deletion_releases_the_others(
 def test_a_waiting_multilock_is_not_granted_a_lock_that_is_gone(ensemble: LocalEnsemble, ending: str) -> None:
     held, free = ensemble.make(Lock), ensemble.make(Lock)
     held.acquire()
-    waiting = ensemble.client.submit(calling(held._info.object_id, "acquire_all", [free]), flags=calls.PARKS)
+    waiting = ensemble.client.submit(calling(held._info.object_id, "acquire_all", [free]), flags=PARKS)
     free_id = free._info.object_id
     ensemble.client.call(Construct(free_id, "", b"") if ending == "construct" else Delete(free_id, ending == "force"))
     held.release()

@@ -7,15 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from concoord_ray.client import calls, leader_connection
-from concoord_ray.client.calls import AWAITS_LOSS, GIVES_BACK, PARKS, PausingTimeout, PendingCall
+from concoord_ray.client import leader_connection, pending_call, sleep_and_wake
+from concoord_ray.client.pending_call import AWAITS_LOSS, GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import CallTimeout, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import HandingOver, KeepAlive, Leading, NotLeader
 from concoord_ray.roles.member_directory import MembersChanged, Moved
-from tests.client.test_call_tracker import Process, acquire
+from tests.client.test_call_lifecycle import Process, acquire
 from tests.client.test_late_timeouts import Caller
 from tests.support.roles import LEADER, NoDiscovery, Sent
 
@@ -25,11 +26,11 @@ class Waiting(Caller):
 
     def __init__(self, sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(sent, monkeypatch)
-        for module in (calls, leader_connection):
+        for module in (leader_connection, pending_call, sleep_and_wake):
             monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now_s))
 
     def starts(self, flags: int = PARKS, timeout_s: float | None = None) -> PendingCall:
-        call = PendingCall(acquire("1"), False, flags, timeout_s)
+        call = PendingCall(acquire("1"), flags=flags, timeout_s=timeout_s)
         self.tracker.begin(call)
         self.tracker.perform()
         return call

@@ -14,7 +14,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import MultiLock
 from concoord_ray.api.handle import Handle
-from concoord_ray.client.context_managers import WaitFor
+from concoord_ray.client.condition_wait_for import WaitFor
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.runtime.methods import OnlyByHandle

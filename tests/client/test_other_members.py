@@ -6,7 +6,7 @@ import functools
 
 import pytest
 
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PeerIdentity
 from concoord_ray.paxos.messages import Role

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from concoord_ray.client.calls import GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.errors import OtherVersion, OutcomeUnknown
 from concoord_ray.protocol import version_compatibility
 from concoord_ray.protocol.client_messages import Leading, NotLeader
 from concoord_ray.protocol.commands import About, Call, CallKey, Command, Delete, Flush, Help, ObjectInfo
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE, Addition, addition_in, is_older
-from tests.client.test_call_tracker import Process
+from tests.client.test_call_lifecycle import Process
 from tests.support.roles import Sent
 
 OURS = Leading(RELEASE, OLDEST_CALLER)

@@ -11,7 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from concoord_ray.client.gateway import GatewayRole, Watches, start_time
+from concoord_ray.client.gateway import GatewayRole
+from concoord_ray.client.process_watching import Watches, start_time
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import KeepAlive, Leading, NotLeader, Reply, Request
 from concoord_ray.protocol.commands import ExpireSession, Outcome, encode_plain

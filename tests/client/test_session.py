@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from concoord_ray.client.session import Absence, ClientSession, Failed, RequestSender, ToReplica
+from concoord_ray.client.leader_tracking import Absence
+from concoord_ray.client.request_retries import Failed, RequestSender, ToReplica
+from concoord_ray.client.session import ClientSession
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request

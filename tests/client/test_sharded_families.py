@@ -15,7 +15,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.protocol.commands import Delete

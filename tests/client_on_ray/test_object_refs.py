@@ -14,7 +14,7 @@ import pytest
 import ray
 
 from concoord_ray.api.deletion import delete
-from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client_on_ray import reference_counting
 from concoord_ray.client_on_ray.object_refs import _is_unseen
 from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.client import session
-from concoord_ray.client.calls import PARKS
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PARKS
 from concoord_ray.disk.console import CONSOLE
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.client_messages import Reply

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.calls import PARKS
+from concoord_ray.client.pending_call import PARKS
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
 from concoord_ray.objects import Condition, Counter, Lock
 from concoord_ray.paxos.messages import Role

@@ -8,8 +8,8 @@ from typing import Any, NoReturn
 
 import pytest
 
-from concoord_ray.client.calls import PendingCall
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import OutcomeUnknown, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.api import health
-from concoord_ray.client.calls import PARKS, PendingCall
+from concoord_ray.client.pending_call import PARKS, PendingCall
 from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.metrics_export import with_limits
 from concoord_ray.cluster.placement import observed_in

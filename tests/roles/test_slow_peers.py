@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client.leader_connection import LeaderClient
+from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.net.frames import Payload
 from concoord_ray.paxos.messages import Ballot, Decisions, Heartbeat, Member, P1b, P2a, Ping, PValue, Role, Send
 from concoord_ray.protocol.client_messages import Kept, Leading, Reply, Request, ServiceMessage
@@ -216,7 +216,7 @@ def test_heartbeats_and_pings_are_urgent_and_values_are_not(peers: FakePeers, se
 async def test_requests_wait_until_the_connection_has_room(
     peers: FakePeers, sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client = LeaderClient(boot(Role.CLIENT), None, NoDiscovery())
+    client = LeaderConnection(boot(Role.CLIENT), None, NoDiscovery())
 
     def submit(*seqs: int) -> None:
         for seq in seqs:

@@ -12,9 +12,10 @@ import itertools
 import random
 from collections.abc import Callable
 
-from concoord_ray.client.call_tracker import CallTracker
-from concoord_ray.client.calls import AWAITS_LOSS, Encoded, EncodedError, PendingCall, portable
-from concoord_ray.client.session import Ending, Failed
+from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.calls import Encoded, EncodedError, portable
+from concoord_ray.client.pending_call import AWAITS_LOSS, PendingCall
+from concoord_ray.client.request_retries import Ending, Failed
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.client_messages import Reply
@@ -29,7 +30,7 @@ class SimulatedCall(PendingCall):
     """A call of a simulated thread, which takes its result a moment after the call has ended."""
 
     def __init__(self, command: Command, readonly: bool, flags: MethodFlag, wake: Callable[[], None]) -> None:
-        super().__init__(command, readonly, flags)
+        super().__init__(command, readonly=readonly, flags=flags)
         #: Stands for its ObjectRef, if it has one.
         self.remote: asyncio.Task[None] | None = None
         #: Whether the thread has cancelled it and does not wait for the result.

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from concoord_ray.client.calls import is_refused_as, unpack
-from concoord_ray.client.session import Ending, Failed
+from concoord_ray.client.request_retries import Ending, Failed
 from concoord_ray.errors import SessionExpired, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from unittest.mock import patch
 
 from concoord_ray.archive import upload_policy
-from concoord_ray.client import calls, gateway
+from concoord_ray.client import calls, gateway, process_watching
 from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
@@ -461,7 +461,7 @@ _REPLACED: dict[Any, Any] = {
     random: _Random(random),
     os: _Os(os),
     is_here: lambda host: True,
-    gateway.start_time: lambda pid: 0,
+    process_watching.start_time: lambda pid: 0,
     threading: _Threading(threading),
     queue: _Queue(queue),
     queue.SimpleQueue: SimpleQueue,

@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from concoord_ray.client.call_tracker import CallTracker
+from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.calls import unpack
-from concoord_ray.client.session import Ending
+from concoord_ray.client.request_retries import Ending
 from concoord_ray.config import Config
 from concoord_ray.paxos import election
 from concoord_ray.paxos.membership import Size

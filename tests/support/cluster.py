@@ -9,7 +9,9 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from concoord_ray.client.session import Absence, ClientSession, Ending, Failed, RequestSender
+from concoord_ray.client.leader_tracking import Absence
+from concoord_ray.client.request_retries import Ending, Failed, RequestSender
+from concoord_ray.client.session import ClientSession
 from concoord_ray.config import Config
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View

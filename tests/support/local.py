@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from concoord_ray.api.handle import Handle
 from concoord_ray.client import leader_connection
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Leading, NotLeader

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from concoord_ray.archive.chain import Chain
 from concoord_ray.classic.join_ticket import Ticket
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address

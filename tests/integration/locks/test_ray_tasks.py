@@ -22,7 +22,7 @@ import concoord_ray as concoord
 from concoord_ray import Handle
 from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.proxy import Proxy
-from concoord_ray.client.calls import current_owner
+from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.callers import IN_TASK

@@ -13,7 +13,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client.calls import current_owner
+from concoord_ray.client.caller_names import current_owner
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]

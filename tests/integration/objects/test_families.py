@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client.client import Client
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import connections
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from concoord_ray.client import calls
-from concoord_ray.client.calls import KEEP_CPU_S, Sleeper
+from concoord_ray.client import caller_names
+from concoord_ray.client.sleep_and_wake import KEEP_CPU_S, Sleeper
 
 PATIENCE_S = 30.0
 
@@ -17,7 +17,7 @@ PATIENCE_S = 30.0
 @pytest.fixture
 def tasks(monkeypatch: pytest.MonkeyPatch) -> Any:
     fake = Mock(is_actor=False)
-    monkeypatch.setattr(calls, "ray_tasks", fake)
+    monkeypatch.setattr(caller_names, "ray_tasks", fake)
     return fake
 
 

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from concoord_ray.client.call_tracker import CallTracker
-from concoord_ray.client.calls import Encoded, PendingCall, portable, unpack
-from concoord_ray.client.client import Client
+from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.calls import Encoded, portable, unpack
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, ConcoordError, SessionExpired
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import Role
@@ -96,7 +97,7 @@ def test_interrupting_the_start_of_a_call_withdraws_it(
 
 
 def test_withdrawing_a_call_that_never_began_has_no_effect(client: Client) -> None:
-    never = PendingCall(ACQUIRE, False, MethodFlag.PARKS)
+    never = PendingCall(ACQUIRE, flags=MethodFlag.PARKS)
     client.cancel(never)
     known = threading.Event()
     client.on_loop(lambda _: known.set(), None)
@@ -141,7 +142,7 @@ def test_completed_calls_are_not_withdrawn(client: Client, answering: Answering)
 
 def test_calls_fail_after_the_end_of_the_clients_loop(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another thread may have checked just before that the client is open."""
-    first, second = PendingCall(ListObjects(), True), PendingCall(ListObjects(), True)
+    first, second = PendingCall(ListObjects(), readonly=True), PendingCall(ListObjects(), readonly=True)
     abandon, is_last = client.tracker.abandon, threading.Event()
 
     def abandoned() -> None:
@@ -181,7 +182,7 @@ def test_blocking_an_event_loop_logs_one_warning_per_place(
                 wait()
         await hold()
 
-    monkeypatch.setattr("concoord_ray.client.client._LOOP_HELD_UP_S", 0.05)
+    monkeypatch.setattr("concoord_ray.client.client_thread._LOOP_HELD_UP_S", 0.05)
     with local_ensemble(monkeypatch) as ensemble:
         lock = ensemble.make(Lock)
         asyncio.run(main())
@@ -189,7 +190,7 @@ def test_blocking_an_event_loop_logs_one_warning_per_place(
             wait()  # Without an event loop.
     warnings = [record.getMessage() for record in caplog.records]
     assert len(warnings) == 2
-    assert all("test_client.py" in each and "async with" in each for each in warnings)
+    assert all("test_client_thread.py" in each and "async with" in each for each in warnings)
 
 
 # Leases.

@@ -25,21 +25,15 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_sites import SourceLine, calling_line
-from concoord_ray.client.call_tracker import NO_RESULT, CallTracker
-from concoord_ray.client.calls import (
-    GIVES_BACK,
-    KEEP_CPU_S,
-    PARKS,
-    PausingTimeout,
-    PendingCall,
-    Sleeper,
-    Window,
-    is_resident,
-)
+from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.fast_path import FastPath, in_background
+from concoord_ray.client.in_flight_limit import Window
+from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PARKS, PendingCall
 from concoord_ray.client.printed_text_display import Printer
-from concoord_ray.client.session import Failed
+from concoord_ray.client.request_retries import Failed
+from concoord_ray.client.sleep_and_wake import KEEP_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.net.handshake import Address
@@ -226,7 +220,7 @@ class Client:
 
     def cancel(self, call: PendingCall) -> None:
         """Cancel a call whose caller was cancelled or interrupted. A release is not cancelled, but still executed."""
-        if not call.has_raised:
+        if not call.needs_no_cancel:
             self.on_loop(self.tracker.cancel, call)
 
     def run(self, call: PendingCall) -> None:
@@ -288,7 +282,7 @@ class Client:
         ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.signatures.longest_wait_s``.
         ``about`` is the called object, for a trace and for ``held_calls``.
         """
-        call = PendingCall(command, readonly, flags, timeout_s, wait_s, about=about)
+        call = PendingCall(command, readonly=readonly, flags=flags, timeout_s=timeout_s, wait_s=wait_s, about=about)
         try:
             self.run(call)
             return call.result()
@@ -308,7 +302,10 @@ class Client:
         about: ObjectInfo | None = None,
     ) -> Any:
         """Make a call and await its result, on any event loop. Cancelling the await cancels the call."""
-        return await self.run_async(PendingCall(command, readonly, flags, timeout_s, wait_s, line=line, about=about))
+        call = PendingCall(
+            command, readonly=readonly, flags=flags, timeout_s=timeout_s, wait_s=wait_s, line=line, about=about
+        )
+        return await self.run_async(call)
 
     async def run_async(self, call: PendingCall, begin: Callable[[PendingCall], None] | None = None) -> Any:
         """Do the same for a call that is made already. ``begin`` starts it, if the method of that name is not to."""
@@ -329,7 +326,7 @@ class Client:
         self, command: Command, *, readonly: bool = False, flags: int = 0, wait_s: float | None = None
     ) -> Future[Any]:
         """Make a call without waiting. Any thread may use the future; ``future.cancel()`` cancels the call."""
-        call = PendingCall(command, readonly, flags, None, wait_s, is_blocked=False)
+        call = PendingCall(command, readonly=readonly, flags=flags, wait_s=wait_s, is_blocked=False)
         window = self.windows[flags & PARKS]
         future: Future[Any] = Future()
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.client.call_tracker import IDLE_TICKS, CallTracker
-from concoord_ray.client.calls import PendingCall
+from concoord_ray.client.call_lifecycle import IDLE_TICKS, CallTracker
+from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import (
     CallCancelled,
     CallTimeout,
@@ -81,7 +81,7 @@ class Process:
 
     def begin(self, *, owner: str = "1", awaits_loss: bool = False) -> PendingCall:
         flags = MethodFlag.PARKS | MethodFlag.AWAITS_LOSS if awaits_loss else MethodFlag.PARKS
-        call = PendingCall(acquire(owner), False, flags)
+        call = PendingCall(acquire(owner), flags=flags)
         self.tracker.begin(call)
         self.tracker.perform()
         return call
@@ -398,7 +398,7 @@ def test_a_call_that_cannot_be_encoded_fails_alone(process: Process, name: Any, 
     process.answer(first.entry.seq, True)
     assert first.result() is True
     process.look()  # And acknowledges it with the next call.
-    call = PendingCall(Lookup(name), readonly)
+    call = PendingCall(Lookup(name), readonly=readonly)
     process.tracker.begin(call)
     with pytest.raises(ConfigurationError, match="cannot be encoded"):
         call.result()

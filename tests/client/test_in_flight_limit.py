@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from concoord_ray.client.calls import GIVES_BACK, PendingCall, Window
+from concoord_ray.client.in_flight_limit import Window
+from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call

@@ -33,26 +33,27 @@ from datetime import datetime, timezone
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.client import calls
+from concoord_ray.client import caller_names
 from concoord_ray.client.call_order import CallOrder
-from concoord_ray.client.calls import (
+from concoord_ray.client.calls import is_refused_as, unpack
+from concoord_ray.client.gateway_connection import GatewayConnection
+from concoord_ray.client.held_calls import HeldCalls
+from concoord_ray.client.leader_connection import LeaderConnection
+from concoord_ray.client.pending_call import (
     ANSWERED,
     AWAITS_LOSS,
     CANCELLING,
     DONE,
     GIVES_BACK,
     NEW,
+    NO_RESULT,
     PARKS,
     QUEUED,
     SENT,
     PendingCall,
-    is_refused_as,
-    unpack,
 )
-from concoord_ray.client.gateway import GatewayClient
-from concoord_ray.client.held_calls import HeldCalls
-from concoord_ray.client.leader_connection import LeaderClient
-from concoord_ray.client.session import ClientSession, Ending, Failed, Key
+from concoord_ray.client.request_retries import Ending, Failed, Key
+from concoord_ray.client.session import ClientSession
 from concoord_ray.errors import (
     LOST_BY,
     CallCancelled,
@@ -118,7 +119,8 @@ _MOST_END_WAITS = 500
 #: The first release whose ensembles know ``Entry.after`` and ``Entry.may_defer``.
 _FIRST_TO_DEFER = "0.5.0"
 
-NO_RESULT, _TRUE = (Reply(0, 0, PLAIN, encode_plain(value)) for value in (None, True))
+#: The result of ``lost()``, for when this process knows of the loss by itself.
+_TRUE = Reply(0, 0, PLAIN, encode_plain(True))
 _EXPIRED = (
     "This process was silent for longer than its lease, or an operator ended its session, and what it held was "
     "released. This call was not sent; the next one opens a new session. Acquire again what you need. To hold the GIL "
@@ -167,7 +169,7 @@ class _Loss(enum.Enum):
 _NO_LOSS = _Loss.NONE  # Every call checks for it, and a global is quicker than an enum's attribute.
 
 
-class CallTracker(LeaderClient):
+class CallTracker(LeaderConnection):
     """The session of this process in one ensemble, and its unfinished calls."""
 
     def __init__(
@@ -176,7 +178,7 @@ class CallTracker(LeaderClient):
         discovery: Discovery,
         description: str,
         gateway: int | None = None,
-        is_task_running: Callable[[str], bool] = calls.is_task_running,
+        is_task_running: Callable[[str], bool] = caller_names.is_task_running,
         on_stop: Callable[[], None] = lambda: None,
         on_tick: Callable[[], None] = lambda: None,
     ) -> None:
@@ -185,7 +187,7 @@ class CallTracker(LeaderClient):
         ``on_stop`` is called when no more calls can be made.
         """
         super().__init__(boot, None, discovery)
-        self.gateway = GatewayClient(self.messenger, gateway)
+        self.gateway = GatewayConnection(self.messenger, gateway)
         #: Whether the ensemble was shut down, or another ensemble has taken its name.
         self.is_gone = False
         #: Whether it is gone because its state goes on in a recovered ensemble.
@@ -943,7 +945,7 @@ class CallTracker(LeaderClient):
     @property
     def is_busy(self) -> bool:
         """Whether this process may hold a grant, such as a lock. If so, a gateway should watch for its death."""
-        return calls.is_resident() or 0 in self.tasks.copy().values()
+        return caller_names.is_resident() or 0 in self.tasks.copy().values()
 
     def _give_up_timed_out(self, now_s: float) -> None:
         for call, until_s in list(self._timed_out.items()):

@@ -1,0 +1,104 @@
+"""Name the thread, asyncio task and Ray task that make a call. The ensemble knows the holder of a lock by that name."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import threading
+import weakref
+from typing import TYPE_CHECKING, Protocol
+from weakref import WeakKeyDictionary
+
+from concoord_ray.protocol.callers import IN_TASK
+
+if TYPE_CHECKING:
+    pass
+
+
+class _ThreadNames(threading.local):
+    name = ""
+    #: The asyncio task that has last called on this thread, and its name. The next call most often comes from it too.
+    named_task: tuple[weakref.ref[asyncio.Task[object]], str] | None = None
+
+
+_thread = _ThreadNames()
+
+_serials = itertools.count(1)
+_tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
+
+
+class Bell(Protocol):
+    """A signal for which a Ray task can wait without occupying its CPU."""
+
+    def wait(self, timeout_s: float | None) -> None:
+        """Block until ``ring`` is called, or until ``timeout_s`` has passed."""
+
+    def ring(self) -> None:
+        """End the wait. Any thread may call this, and it does not block."""
+
+
+class RayTasks(Protocol):
+    """The Ray tasks that this process runs, not counting the methods of an actor."""
+
+    #: Whether this process has made a call as an actor.
+    is_actor: bool
+
+    def of_caller(self) -> str:
+        """Return the name of the Ray task that the calling thread belongs to, or "" if it belongs to no task."""
+
+    def names_of(self, owner: str) -> tuple[str, str]:
+        """Return the names that people know a caller's Ray task and its actor by. Either may be empty."""
+
+    def is_running(self, name: str) -> bool:
+        """Return whether the Ray task called ``name`` is running. Any thread may call this."""
+
+    def new_bell(self) -> Bell | None:
+        """Return a ``Bell`` for the calling thread to wait on, or None if that thread cannot free its task's CPU."""
+
+
+#: None unless this process is a worker of Ray.
+ray_tasks: RayTasks | None = None
+
+
+def name_callers_by(tasks: RayTasks) -> None:
+    """Include the Ray task in the name of each caller. This is for a process that is a worker of Ray."""
+    global ray_tasks  # noqa: PLW0603
+    ray_tasks = tasks
+
+
+def is_task_running(name: str) -> bool:
+    """Return whether a Ray task of this process runs; True without Ray."""
+    return ray_tasks is None or ray_tasks.is_running(name)
+
+
+def is_resident() -> bool:
+    """Return whether this process stays on its node between calls. Drivers and actors do; workers for tasks do not."""
+    return ray_tasks is None or ray_tasks.is_actor
+
+
+def _name_of(task: asyncio.Task[object], thread: str) -> str:
+    named = _thread.named_task
+    if named is None or named[0]() is not task:
+        number = _tasks.get(task)
+        if number is None:
+            number = _tasks[task] = next(_serials)
+        named = _thread.named_task = weakref.ref(task), f"{thread}/{number}"
+    return named[1]
+
+
+def current_owner(*, with_ray_task: bool = True) -> str:
+    """Return the name of the calling thread or task, unique within the process.
+
+    A ``threading.RLock`` is held by a thread; a replicated lock is held by a caller. A caller consists of this name and
+    the session, which the ensemble adds. The name has up to three parts: a number for the thread, which is never used
+    again; a number for the asyncio task, if there is one; and the name of the Ray task, if there is one (see
+    ``ray_private``).
+    """
+    name = _thread.name
+    if not name:
+        name = _thread.name = str(next(_serials))
+    loop = asyncio._get_running_loop()
+    if loop is not None and (task := asyncio.current_task(loop)) is not None:
+        name = _name_of(task, name)
+    ray_task = ray_tasks.of_caller() if ray_tasks is not None and with_ray_task else ""
+    return f"{name}{IN_TASK}{ray_task}" if ray_task else name

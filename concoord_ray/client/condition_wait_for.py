@@ -1,0 +1,76 @@
+"""``Condition.wait_for``, which runs in the caller's process since its predicate does: a loop of ``wait`` calls."""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, NoReturn
+
+from concoord_ray.client.call_sites import SourceLine, calling_line
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.context_managers import HandleOrProxy, MakeCall
+from concoord_ray.client.pending_call import PARKS
+from concoord_ray.runtime.signatures import seconds_of
+
+
+def _timeouts(timeout: float | None) -> Iterator[float | None]:
+    """Yield the timeout for each of several waits that share ``timeout``, which starts with the first of them."""
+    while timeout is None:  # Without a limit, the waits never run out.
+        yield None
+    until_s = time.monotonic() + timeout
+    while (left_s := until_s - time.monotonic()) > 0:
+        yield left_s
+
+
+class WaitFor:
+    """The ``wait_for`` method of a condition."""
+
+    def __init__(self, condition: HandleOrProxy) -> None:
+        self._condition = condition
+        self._about = condition.concoord_info()
+
+    def __call__(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+        """Wait until ``predicate()`` is true, for at most ``timeout`` seconds, and return its last value."""
+        client, make = self._condition.concoord_caller()
+        result = predicate()
+        if result:
+            return result
+        for left_s in _timeouts(timeout):
+            wait = make("wait", (), {"timeout": left_s})
+            is_notified = client.call(wait, flags=PARKS, wait_s=seconds_of(left_s), about=self._about)
+            result = predicate()
+            if result or is_notified is False:
+                break
+        return result
+
+    def aio(self, predicate: Callable[[], Any], timeout: float | None = None) -> Coroutine[Any, Any, Any]:
+        """Wait for ``predicate()`` without blocking the event loop. ``predicate`` may be a coroutine function."""
+        return self._wait_async(*self._condition.concoord_caller(), predicate, timeout, calling_line())
+
+    def remote(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise TypeError. ``wait_for`` has no ``.remote()``, because the predicate must run in the calling process."""
+        raise TypeError(
+            "The predicate of wait_for runs in the calling process, so there is no ObjectRef for it: call "
+            "wait_for(...), or await wait_for.aio(...), or loop over wait.remote() yourself."
+        )
+
+    async def _wait_async(
+        self, client: Client, make: MakeCall, predicate: Callable[[], Any], timeout: float | None, line: SourceLine
+    ) -> Any:
+        result = await _evaluate(predicate)
+        if result:
+            return result
+        for left_s in _timeouts(timeout):
+            wait = make("wait", (), {"timeout": left_s})
+            wait_s = seconds_of(left_s)
+            is_notified = await client.call_async(wait, flags=PARKS, wait_s=wait_s, line=line, about=self._about)
+            result = await _evaluate(predicate)
+            if result or is_notified is False:
+                break
+        return result
+
+
+async def _evaluate(predicate: Callable[[], Any]) -> Any:
+    result = predicate()
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,152 @@
+"""A process's side of its node's gateway: post the results of its ``ObjectRef``s, and ask to be watched."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable
+
+from concoord_ray.client.calls import has_handles, portable
+from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.client.process_watching import start_time
+from concoord_ray.client.request_retries import Failed
+from concoord_ray.errors import FrameTooLarge
+from concoord_ray.net.sockets import is_here
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.roles.messenger import Messenger
+from concoord_ray.roles.wire import Post, RefUpdate, WatchProcess
+
+#: Longest interval between a client's ``RefUpdate`` messages.
+_UPDATE_INTERVAL_S = 1.0
+#: An upper bound for the size of a key in a message.
+_KEY_BYTES = 64
+#: Time that an idle client stays connected.
+_LINGER_S = 1.0
+
+
+class GatewayConnection:
+    """A process's side of its node's gateway. Runs on the client's loop; other threads may read its attributes."""
+
+    def __init__(self, node: Messenger, index: int | None) -> None:
+        """``index`` is the index of the gateway. With None, the client uses any gateway on this machine."""
+        self._node = node
+        self._index = index
+        #: The gateway, while this process is connected to it. The gateway does not retire meanwhile.
+        self.member: Member | None = None
+        #: ``Serving.has_receipts`` of the last gateway.
+        self.has_receipts = False
+        #: The client's parameters when it connected to ``member``. The name of that gateway's actor follows from them.
+        self.boot = node.boot
+        #: The calls whose refs have not resolved, by key.
+        self.calls: dict[str, PendingCall] = {}
+        #: The keys of those ``calls`` whose results go to the gateway by a Ray call, and not over the connection.
+        self._sent_by_ray: set[str] = set()
+        #: The keys whose results are still to be posted, and the keys that the gateway has not been told of.
+        self._to_post: deque[str] = deque()
+        self._to_announce: list[str] = []
+        #: The keys of refs that have resolved, to their results or to errors of Ray. Any thread appends.
+        self.resolved: deque[str] = deque()
+        self._update_at_s = 0.0
+        self._session = 0
+        #: When this process disconnects unless it uses the gateway again; None if it has disconnected.
+        self._idle_at_s: float | None = time.monotonic() + _LINGER_S
+
+    def use(self) -> None:
+        """Connect to the gateway, or postpone the idle disconnect if this process is connected already."""
+        was_idle = self._idle_at_s is None
+        self._idle_at_s = time.monotonic() + _LINGER_S
+        if was_idle:
+            self.dial()
+
+    def dial(self) -> None:
+        """Connect to the gateway that the directory lists, unless this process is idle.
+
+        A gateway of an earlier secret is no longer listed, but has this process's refs. So the connection to it stays.
+        """
+        if self.member is not None and self.boot.secret != self._node.boot.secret:
+            return
+        gateways = [each for each in self._node.directory.members if each.member.role is Role.GATEWAY]
+        if self._index is None:
+            self._index = next((each.member.index for each in gateways if is_here(each.address.host)), None)
+        own = [each.member for each in gateways if each.member.index == self._index]
+        self._node.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
+
+    def served_by(self, gateway: Member) -> None:
+        """Start to use a gateway that has accepted this process's connection.
+
+        The gateway may be new. So it is sent this process's pid, and the keys and results of all unresolved refs.
+        """
+        self.boot = self._node.boot
+        self.member = gateway
+        self._to_announce = list(self.calls)
+        self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
+        self.watch(self._session)
+        self._send_posts()
+
+    def watch(self, session: int) -> None:
+        """Have the gateway end this session if the process dies. A gateway on another machine cannot do that."""
+        self._session = session
+        address = self._node.peers.targets(Role.GATEWAY).get(self.member) if self.member and session else None
+        started = start_time(os.getpid()) if address is not None and is_here(address.host) else None
+        if self.member is not None and started is not None:
+            self._node.send(self.member, WatchProcess(session, os.getpid(), started))
+
+    def add(self, key: str, call: PendingCall, send_by_ray: Callable[[], object] | None = None) -> None:
+        """When the call ends, send its result to the gateway's ``collect`` task whose task id is ``key``.
+
+        If the result contains handles, ``send_by_ray`` is called instead. It must deliver the result by a Ray call of
+        ``GatewayRole.post``.
+        """
+
+        def ended(call: PendingCall) -> None:
+            if send_by_ray is not None and call.ending is not None and has_handles(call.ending):
+                self._sent_by_ray.add(key)
+                send_by_ray()
+            else:
+                self._to_post.append(key)
+                self._send_posts()
+
+        self.calls[key] = call
+        self._to_announce.append(key)
+        if call.ending is None:
+            call.on_end = ended
+        else:
+            ended(call)
+
+    def tick(self, now_s: float, *, is_busy: bool) -> None:
+        """Tell the gateway which refs are new and which have resolved.
+
+        Disconnect if this process has been idle for a while.
+        """
+        if is_busy or self.calls:
+            self.use()
+        elif self._idle_at_s is not None and now_s >= self._idle_at_s:
+            self._idle_at_s = self.member = None
+            self.dial()
+        resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
+        self._sent_by_ray.difference_update(resolved)
+        for key in resolved:
+            if self.calls.pop(key, None) is None:  # ``add`` has not run for this key yet: retry at the next tick.
+                self.resolved.append(key)
+        pending = [key for key in self._to_announce if key in self.calls]
+        self._to_announce = []
+        if self.member is not None and (pending or resolved or now_s >= self._update_at_s):
+            self._update_at_s = now_s + _UPDATE_INTERVAL_S
+            step = max(1, self._node.boot.config.max_payload_bytes // (2 * _KEY_BYTES))
+            for at in range(0, max(len(pending), len(resolved), 1), step):
+                self._node.send(self.member, RefUpdate(pending[at : at + step], resolved[at : at + step]))
+
+    def _send_posts(self) -> None:
+        """Send queued results to the gateway until the send buffer is full, and continue when the buffer has room."""
+        while self._to_post and self.member is not None:
+            if not self._node.peers.has_room(self.member):
+                self._node.peers.when_room(self.member, self._send_posts)
+                return
+            key = self._to_post.popleft()
+            call = self.calls.get(key)
+            if call is not None and call.ending is not None and key not in self._sent_by_ray:
+                try:
+                    self._node.send(self.member, Post(key, portable(call.ending)))
+                except FrameTooLarge as error:  # The error of an ObjectRef argument can have any size.
+                    self._node.send(self.member, Post(key, portable(Failed(0, 0, error))))

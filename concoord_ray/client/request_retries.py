@@ -1,0 +1,519 @@
+"""Send each request to the leader until it is answered: again after a failover, and with back-off while it is busy.
+
+This module does no I/O: ``call_lifecycle`` and ``gateway`` give it events and send its messages. A request is sent
+again here until it is answered or fails. After a failure, those two modules decide whether to submit it anew.
+
+Acknowledgements of replies travel with later requests, and are retried with them. If a request is given up, its
+acknowledgements are attached to another request, so none is lost.
+
+When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
+at once (``RequestSender._follow``). How soon this process hears of it depends on ``election_timeout_s``, and on the
+delays of ``net.peers`` between attempts to connect.
+
+After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if no leader was ever sent it (a retry
+is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
+progress (``HandingOver``), which replicas give in answer to probes.
+
+Requests are executed in the order of their submission. Each names, in ``Entry.after``, the *pipelined* request that was
+sent before it (see ``call_order``), so these form a chain. The chain is never broken: if one of its requests is given
+up, a no-op with the same seq takes its place. That also keeps a late copy of the request from running after the others.
+
+A request that the leader's release would not understand is held back, and fails with ``OtherVersion``. That is decided
+anew for each leader, since a restart or a hand-over may change the release.
+
+A leader with too much to do answers ``Busy``. The refused requests, and later ones, wait here in order of submission.
+One of them is sent for each reply that arrives. In addition, a round of several is sent every
+``retransmit_interval_s``. A round is twice as large as the last if the leader has refused no request since then, and
+half as large otherwise. While there is a leader, waiting requests fail only if it answers nothing but ``Busy`` for
+``quorum_timeout_s``: with ``Overloaded``, or with ``OutcomeUnknown`` if an earlier leader may have executed them.
+
+A pipelined call that meets a limit of the state machine is ``DEFERRED``, and waits in the same way. After
+``quorum_timeout_s`` it is sent once more, to be refused for good.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Callable
+from typing import NamedTuple, Union
+
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.client.leader_tracking import Absence, Leadership
+from concoord_ray.config import Config
+from concoord_ray.errors import ConcoordError, FrameTooLarge, OtherVersion, OutcomeUnknown, Overloaded, QuorumLost
+from concoord_ray.protocol.client_messages import (
+    Busy,
+    HeldUp,
+    KeepAlive,
+    Kept,
+    Leading,
+    NotLeader,
+    Read,
+    Reply,
+    Request,
+    ServiceMessage,
+)
+from concoord_ray.protocol.commands import (
+    DEFERRED,
+    OUT_OF_ORDER,
+    REFUSED,
+    Acknowledge,
+    Command,
+    Entry,
+    decode_refusal,
+    encode_message,
+)
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older, refusal_of
+
+Key = tuple[int, int]
+Acks = tuple[tuple[int, int], ...]
+
+#: The index of a replica, and a message for that replica.
+ToReplica = tuple[int, ServiceMessage]
+
+
+class Failed(NamedTuple):
+    """A call that was given up without a reply."""
+
+    session: int
+    seq: int
+    error: ConcoordError
+
+
+Ending = Union[Reply, Failed]
+
+
+class _Pending(msgspec.Struct, gc=False):
+    message: Request | Read
+    since_s: float
+    #: The request's rank in the order of submission.
+    order: int
+    #: How often the request was sent, not counting the times that the leader answered ``Busy``.
+    sent: int = 0
+    is_waiting: bool = False
+    #: The entry's command, unless every release knows it.
+    command: Command | None = None
+    #: Whether it stays after it has failed for lack of a leader or of room, as a release does.
+    persists: bool = False
+    #: Whether ``Entry.after`` is final. It is set when the request is first sent.
+    has_place: bool = False
+    #: Whether it joins the chain when it is first sent.
+    is_pipelined: bool = False
+    #: Whether it has joined, so that later requests may name it in ``Entry.after``.
+    is_in_chain: bool = False
+    #: Whether it was given up, and is only the no-op that keeps the chain whole.
+    is_void: bool = False
+    #: When it was first ``DEFERRED``.
+    deferred_at_s: float = math.inf
+
+    @property
+    def may_have_run(self) -> bool:
+        return self.sent > 0 and isinstance(self.message, Request)
+
+
+#: The number of refused requests that the first retry sends.
+_FIRST_OFFER = 16
+_NO_OP = encode_message(Acknowledge())
+
+
+class RequestSender:
+    """Sends requests to the leader until they are answered.
+
+    This class does no I/O. After calling any method, send the messages in ``outbox``, and handle the replies and
+    failures in ``endings``.
+    """
+
+    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence]) -> None:
+        """``unreachable`` returns why no replica is connected."""
+        self.outbox: list[ToReplica] = []
+        self.endings: list[Ending] = []
+        #: The replica that requests are sent to, None without a leader.
+        self.leader: int | None = None
+        #: The last announcement of a leader, which names its release; None before the first.
+        self.leading: Leading | None = None
+        #: Whether that leader has another release than this process.
+        self.is_other_release = False
+        #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
+        self.is_renewal_late = False
+        #: The time of the last reply to a command, and that command's seq.
+        self.replied_at_s, self._replied_seq = -math.inf, 0
+        #: The slow method that each replica has last reported, by its index.
+        self._in_the_way: dict[int | None, str] = {}
+        self._config = config
+        self.max_payload_bytes = config.max_payload_bytes
+        self.leadership = Leadership(config, now_s, unreachable)
+        self._pending: dict[Key, _Pending] = {}
+        self._orders = 0
+        #: By session, the seqs that the next request has to follow. They stand for all earlier ones in the chain.
+        self._chain_ends: dict[int, tuple[int, ...]] = {}
+        #: Whether a call was ``DEFERRED``, perhaps for the results that this process has not acknowledged yet.
+        self.wants_acks = False
+        #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
+        self._waiting: list[tuple[int, Key]] = []
+        self._offer = _FIRST_OFFER
+        self._offer_at_s = now_s
+        self._was_refused = False
+        #: Acknowledgements of entries that were given up, with their sessions.
+        self._lost_acks: list[tuple[int, Acks]] = []
+        #: The time since which the leader has answered nothing but ``Busy``; None if it has sent a reply since.
+        self._busy_since_s: float | None = None
+
+    @property
+    def in_the_way(self) -> str:
+        """The slow method that holds up other calls, as last reported by the leader; empty if there is none."""
+        return self._in_the_way.get(self.leader, "")
+
+    def refusal_of(self, command: Command | None) -> OtherVersion | None:
+        """Return the error for a command that must not go to the leader, because of its release. Any thread may ask."""
+        if (leading := self.leading) is None or not self.is_other_release:
+            return None
+        if is_older(RELEASE, leading.oldest_caller):
+            return OtherVersion(
+                f"The ensemble has concoord_ray {leading.release}, which serves callers from {leading.oldest_caller} "
+                f"on, and this process has {RELEASE}. Nothing was sent. Update the package here."
+            )
+        return None if command is None or is_older(RELEASE, leading.release) else refusal_of(command, leading.release)
+
+    def submit(
+        self,
+        message: Request | Read,
+        now_s: float,
+        *,
+        was_sent: bool = False,
+        command: Command | None = None,
+        persists: bool = False,
+    ) -> None:
+        """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
+
+        ``command`` is what the entry has encoded. It is needed unless every release knows it. A request that
+        ``persists`` keeps its place after it was reported as ``Failed`` for lack of a leader or of room.
+        """
+        size_bytes = len(message.entry.command)
+        if size_bytes > self.max_payload_bytes:
+            text = (
+                f"The arguments have {size_bytes} bytes, at most {self.max_payload_bytes} fit; nothing was "
+                f"sent. Pass large data by reference, as a path or a key, or raise max_frame_bytes with "
+                f"concoord.restart()."
+            )
+            self.drop(message.entry)
+            self.endings.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))
+            return
+        self._orders += 1
+        key = message.entry.session, message.entry.seq
+        pending = self._pending[key] = _Pending(
+            message, now_s, self._orders, 1 if was_sent else 0, command=command, persists=persists
+        )
+        pending.is_pipelined = message.entry.may_defer
+        if self._waiting:
+            self.drop(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
+            self._wait(key, pending)
+        else:
+            self._send(pending)
+
+    def submit_acks(self, entry: Entry, now_s: float) -> None:
+        """Send an ``Acknowledge``. It follows no other request, since those may be waiting for it."""
+        self._orders += 1
+        pending = self._pending[entry.session, entry.seq] = _Pending(
+            Request(entry), now_s, self._orders, has_place=True
+        )
+        self.wants_acks = False
+        self._send(pending)
+
+    def may_have_run(self, session: int, seq: int) -> bool:
+        """Return whether a leader may have executed this request."""
+        pending = self._pending.get((session, seq))
+        return pending is not None and pending.may_have_run
+
+    def is_in_chain(self, session: int, seq: int) -> bool:
+        """Return whether later requests wait for this one. An acknowledgement of it would let them go too early."""
+        pending = self._pending.get((session, seq))
+        return pending is not None and pending.is_in_chain
+
+    def is_catching_up(self, seq: int, since_s: float) -> bool:
+        """Return whether the leader is still working through this process's commands that precede ``seq``.
+
+        That is so if the last reply arrived at ``since_s`` or later and was for a lower seq, and the leader reports no
+        slow method.
+        """
+        return self.replied_at_s >= since_s and self._replied_seq < seq and not self.in_the_way
+
+    def forget(self, session: int, seq: int) -> None:
+        """Drop a request whose reply nobody waits for any more."""
+        pending = self._pending.get((session, seq))
+        if pending is None or pending.is_void:
+            return
+        entry = pending.message.entry
+        self.drop(entry)
+        if pending.is_in_chain:
+            pending.message = Request(Entry(session, seq, (), _NO_OP, entry.after))
+            pending.command = None
+            pending.is_void = True
+        else:
+            del self._pending[session, seq]
+
+    def take_lost_acks(self, session: int) -> list[Acks]:
+        """Remove and return the acknowledgements that ``drop`` has saved for ``session``, to be sent again."""
+        lost = self._lost_acks
+        self._lost_acks = []
+        return [acks for lost_by, acks in lost if lost_by == session]
+
+    def drop(self, entry: Entry) -> None:
+        """Save the acknowledgements of an entry that may never reach the log, so that a later entry carries them."""
+        if entry.acks:
+            self._lost_acks.append((entry.session, entry.acks))
+
+    def answered(self, reply: Reply, now_s: float) -> None:
+        """Handle a reply, whoever has brought it."""
+        key = reply.session, reply.seq
+        pending = self._pending.get(key)
+        if pending is None or (reply.outcome is REFUSED and self._is_to_send_again(pending, reply, now_s)):
+            return
+        del self._pending[key]
+        if pending.is_in_chain and reply.seq in (ends := self._chain_ends.get(reply.session, ())):
+            if len(ends) == 1:
+                del self._chain_ends[reply.session]
+            else:
+                self._chain_ends[reply.session] = tuple(seq for seq in ends if seq != reply.seq)
+        if not pending.is_void:
+            self.endings.append(reply)
+        self._busy_since_s = None
+        if reply.seq > 0 and reply.session:
+            self.replied_at_s = now_s
+            self._replied_seq = reply.seq
+        if self._waiting:
+            self._send_waiting(1)
+
+    def _is_to_send_again(self, pending: _Pending, refusal: Reply, now_s: float) -> bool:
+        """Handle the refusals of which the session keeps no record, and return whether this was one of them."""
+        key = refusal.session, refusal.seq
+        error = decode_refusal(refusal.payload).error
+        if error == DEFERRED:
+            self._deferred(key, pending, now_s)
+            return True
+        if error == FrameTooLarge.__name__ and pending.is_in_chain:  # The leader has kept it out of the log.
+            if not pending.is_void:
+                self.endings.append(refusal)
+            self.forget(*key)
+        elif error != OUT_OF_ORDER:
+            return False
+        if self._waiting:
+            self._wait(key, pending)
+        else:  # All that it has to follow has been sent to this leader.
+            self._send(pending)
+        return True
+
+    def receive(self, index: int, message: ServiceMessage, now_s: float) -> None:
+        """Handle a message from the replica at ``index``."""
+        if isinstance(message, Reply):
+            self.answered(message, now_s)
+            if index == self.leader:  # Nothing changes about who leads.
+                self.leadership.heard(index, now_s)
+                return
+        elif isinstance(message, Leading):
+            self._in_the_way.pop(index, None)
+            self.leading = message
+            self.is_other_release = message.release != RELEASE
+            self.leadership.leads(index, now_s)
+        elif isinstance(message, HeldUp):
+            self._in_the_way[index] = message.method
+        elif isinstance(message, NotLeader):
+            self.leadership.follows(index, message.leader, now_s, has_quorum=message.has_quorum)
+        elif isinstance(message, Busy):
+            self._refused((message.session, message.seq), now_s)
+        if isinstance(message, Kept):
+            self.leadership.keeps(index, now_s)
+        else:
+            self.leadership.heard(index, now_s)
+        self._follow()
+
+    def connected(self, index: int, now_s: float) -> None:
+        """Note a new connection to the replica at ``index``, which says at once whether it leads."""
+        self.leadership.connected(index, now_s)
+        self._follow()
+
+    def disconnected(self, index: int, now_s: float) -> None:
+        """Note that the connection to the replica at ``index`` was closed."""
+        self.leadership.gone(index, now_s)
+        self._follow()
+
+    def tick(self, now_s: float) -> None:
+        """Advance time: probe replicas, retry refused requests, and fail those that waited too long."""
+        for probed in self.leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
+            self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))
+        self._follow()
+        if self.leader is not None:
+            self._offer_again(now_s)
+        elif self.leadership.is_handing_over(now_s):
+            return
+        elif self._pending and self.leadership.leaderless_s(now_s) > self._config.quorum_timeout_s:
+            cutoff_s = now_s - self._config.quorum_timeout_s
+            for key, pending in list(self._pending.items()):
+                if pending.since_s <= cutoff_s:
+                    self._time_out(key, pending, self._no_leader(may_have_run=pending.may_have_run), now_s)
+
+    def error_for_unsent(self, now_s: float) -> ConcoordError | None:
+        """Return the error for a call that has waited ``quorum_timeout_s`` to be submitted; None if it may wait on."""
+        timeout_s = self._config.quorum_timeout_s
+        if self.leadership.leaderless_s(now_s) > timeout_s and not self.leadership.is_handing_over(now_s):
+            return self._no_leader(may_have_run=False)
+        if self._busy_since_s is not None and now_s - self._busy_since_s >= timeout_s:
+            return self._too_busy(may_have_run=False)
+        return None
+
+    def fail_unsent(self, error: ConcoordError) -> None:
+        """Fail the requests that no leader can have executed."""
+        for key, pending in list(self._pending.items()):
+            if not (pending.may_have_run or pending.is_void):
+                self.forget(*key)
+                self.endings.append(Failed(*key, error))
+
+    def _time_out(self, key: Key, pending: _Pending, error: ConcoordError, now_s: float) -> None:
+        if pending.is_void:
+            return
+        self.endings.append(Failed(*key, error))
+        if pending.persists:
+            pending.since_s = now_s
+        else:
+            self.forget(*key)
+
+    # Retries while the leader is busy.
+
+    def _refused(self, key: Key, now_s: float) -> None:
+        pending = self._pending.get(key)
+        if pending is None:
+            return
+        pending.sent = max(0, pending.sent - 1)
+        if self._busy_since_s is None:
+            self._busy_since_s = now_s
+        self.drop(pending.message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
+        self._back_off(key, pending, now_s)
+
+    def _deferred(self, key: Key, pending: _Pending, now_s: float) -> None:
+        self.wants_acks = True
+        pending.deferred_at_s = min(pending.deferred_at_s, now_s)
+        if now_s - pending.deferred_at_s >= self._config.quorum_timeout_s:
+            # The requests behind it have waited too. If each waited as long again, a burst could take hours to fail.
+            for other in self._pending.values():
+                if other.is_pipelined:
+                    other.message = Request(replace(other.message.entry, may_defer=False))
+        self._back_off(key, pending, now_s)
+
+    def _back_off(self, key: Key, pending: _Pending, now_s: float) -> None:
+        if not self._waiting:
+            self._offer_at_s = now_s + self._config.retransmit_interval_s
+        self._was_refused = True
+        self._wait(key, pending)
+
+    def _wait(self, key: Key, pending: _Pending) -> None:
+        if not pending.is_waiting:
+            pending.is_waiting = True
+            heapq.heappush(self._waiting, (pending.order, key))
+
+    def _offer_again(self, now_s: float) -> None:
+        if not self._waiting:
+            return
+        cutoff_s = now_s - self._config.quorum_timeout_s
+        if self._busy_since_s is not None and self._busy_since_s <= cutoff_s:
+            self._give_up(now_s)
+        if now_s >= self._offer_at_s:
+            self._offer_at_s = now_s + self._config.retransmit_interval_s
+            self._offer = max(1, self._offer // 2) if self._was_refused else self._offer * 2
+            self._was_refused = False
+            self._send_waiting(self._offer)
+
+    def _send_waiting(self, count: int) -> None:
+        while self._waiting and count > 0:
+            _, key = heapq.heappop(self._waiting)
+            pending = self._pending.get(key)
+            if pending is not None and pending.is_waiting:
+                pending.is_waiting = False
+                self._send(pending)
+                count -= 1
+        if not self._waiting:
+            self._offer = _FIRST_OFFER
+
+    def _give_up(self, now_s: float) -> None:
+        """Fail the requests that have waited for ``quorum_timeout_s``, because the leader keeps answering ``Busy``.
+
+        A slow replica may be holding up the log, or user code may be holding up the leader.
+        """
+        cutoff_s = now_s - self._config.quorum_timeout_s
+        for _, key in sorted(self._waiting):
+            pending = self._pending.get(key)
+            if pending is not None and pending.since_s <= cutoff_s and not pending.is_void:
+                self._time_out(key, pending, self._too_busy(may_have_run=pending.may_have_run), now_s)
+        self._waiting = [(order, key) for order, key in self._waiting if key in self._pending]
+        heapq.heapify(self._waiting)
+
+    def _too_busy(self, *, may_have_run: bool) -> ConcoordError:
+        text = (
+            f"The leader has been too busy to take this call for {self._config.quorum_timeout_s:.0f} s. "
+            f"concoord.status() says what it executes, and which replica is behind."
+        )
+        if may_have_run:
+            return OutcomeUnknown(f"{text} An earlier leader may have executed it: check the object before a retry.")
+        return Overloaded(f"{text} It was not executed; retry later.")
+
+    # Sending to the leader.
+
+    def _send(self, pending: _Pending) -> None:
+        if self.leader is None:
+            return
+        if self.is_other_release and (refusal := self.refusal_of(pending.command)) is not None:
+            self._hold_back(pending, refusal)
+            if not pending.is_void or self.refusal_of(None) is not None:
+                return
+        if not pending.has_place:
+            self._give_place(pending)
+        pending.sent += 1
+        self.outbox.append((self.leader, pending.message))
+
+    def _hold_back(self, pending: _Pending, refusal: OtherVersion) -> None:
+        """Fail a request that the leader's release would not understand."""
+        if pending.is_void:
+            return
+        entry = pending.message.entry
+        unknown = OutcomeUnknown(f"An earlier leader may have executed this call. It cannot be repeated: {refusal}")
+        self.endings.append(Failed(entry.session, entry.seq, unknown if pending.may_have_run else refusal))
+        self.forget(entry.session, entry.seq)
+
+    def _give_place(self, pending: _Pending) -> None:
+        """Put a request behind the chain, and at its end if it is pipelined.
+
+        This happens only when it is first sent. So the requests that fail while there is no leader leave no no-ops.
+        """
+        pending.has_place = True
+        entry = pending.message.entry
+        if type(pending.message) is Read:
+            return
+        ends = self._chain_ends.get(entry.session, ())
+        if ends:
+            pending.message = Request(replace(entry, after=ends))
+        if pending.is_pipelined:
+            pending.is_in_chain = True
+            # The copy that the fast path has sent follows nothing, so its execution says nothing about the others.
+            self._chain_ends[entry.session] = (*ends, entry.seq) if pending.sent else (entry.seq,)
+
+    def _follow(self) -> None:
+        """Send all unanswered requests to the leader if it has changed."""
+        if self.leadership.leader == self.leader:
+            return
+        self.leader = self.leadership.leader
+        self._waiting.clear()
+        self._busy_since_s = None
+        for pending in list(self._pending.values()):
+            pending.is_waiting = False
+            self._send(pending)
+
+    def _no_leader(self, *, may_have_run: bool) -> ConcoordError:
+        reason, advice = self.leadership.absence()
+        waited = f"No leader was found for {self._config.quorum_timeout_s:.0f} s: {reason}."
+        if may_have_run:
+            return OutcomeUnknown(
+                f"{waited} The last leader may or may not have executed this call, or may yet. Check "
+                f"concoord.status() and the object before a retry."
+            )
+        return QuorumLost(f"{waited} The call was not proposed. {advice}")

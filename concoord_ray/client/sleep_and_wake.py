@@ -1,0 +1,132 @@
+"""Let a thread or a coroutine wait for the ensemble, and wake it. A Ray task gives its CPU back while it waits."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from concoord_ray.client import caller_names
+from concoord_ray.client.caller_names import Bell
+
+if TYPE_CHECKING:
+    pass
+
+#: A Ray task gives its CPU back once it has waited this long. It keeps the CPU during shorter waits, because Ray may
+#: start a whole worker process to use a CPU that is given back.
+KEEP_CPU_S = 0.01
+
+
+class Sleeper:
+    """Blocks one thread while it waits for the ensemble.
+
+    Every blocking wait for a call goes through this class, except the short one on the socket of the fast path.
+
+    A Ray task that has waited for ``KEEP_CPU_S`` gives its CPU back, as it does in ``ray.get``. Otherwise two tasks
+    that wait for an item could keep the task that puts it from ever starting.
+    """
+
+    __slots__ = ("_asleep", "_bell", "_keep_cpu_s")
+
+    def __init__(self, *, has_waited: bool = False) -> None:
+        """With ``has_waited``, a Ray task gives its CPU back at once: it has already waited on the fast path."""
+        self._asleep = threading.Lock()  # The cheapest way to wait, and it can be interrupted.
+        self._asleep.acquire()
+        self._keep_cpu_s = 0.0 if has_waited else KEEP_CPU_S
+        self._bell: Bell | None = None
+
+    def wake(self, _: object = None) -> None:
+        """End the current ``sleep``, or the next if the thread is not asleep. Call this only once, from any thread."""
+        self._asleep.release()  # Before reading ``_bell``: ``sleep`` sets ``_bell``, then checks this lock.
+        bell = self._bell
+        if bell is not None:
+            bell.ring()
+
+    def sleep(self, timeout_s: float = -1) -> bool:
+        """Block until ``wake`` is called, or return False after ``timeout_s``; -1 means no limit. Can be repeated."""
+        ray_tasks = caller_names.ray_tasks
+        if ray_tasks is None or ray_tasks.is_actor:
+            return self._asleep.acquire(timeout=timeout_s)
+        first_s = self._keep_cpu_s if timeout_s < 0 else min(self._keep_cpu_s, timeout_s)
+        if self._asleep.acquire(timeout=first_s):
+            return True
+        self._keep_cpu_s -= first_s
+        if first_s == timeout_s:
+            return False
+        rest_s = -1 if timeout_s < 0 else timeout_s - first_s
+        bell = ray_tasks.new_bell()
+        if bell is None:
+            return self._asleep.acquire(timeout=rest_s)
+        try:
+            self._bell = bell
+            if self._asleep.locked():
+                bell.wait(None if rest_s < 0 else rest_s)
+        finally:
+            self._bell = None
+        return self._asleep.acquire(blocking=False)
+
+
+class PausingTimeout:
+    """A timeout for a thread that polls. It starts again as long as a hand-over to another cluster makes progress."""
+
+    def __init__(self, timeout_s: float, is_handing_over: Callable[[], bool]) -> None:
+        self._timeout_s = timeout_s
+        self._is_handing_over = is_handing_over
+        self._since_s = time.monotonic()
+
+    def is_over(self) -> bool:
+        """Return whether the time is up."""
+        if self._is_handing_over():
+            self._since_s = time.monotonic()
+            return False
+        return time.monotonic() - self._since_s >= self._timeout_s
+
+
+class Waker:
+    """Resolves futures of one event loop from other threads, and wakes the loop once for a burst of them."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = weakref.ref(loop)
+        self._futures: deque[asyncio.Future[None]] = deque()
+        self._is_awake = False
+
+    def wake(self, future: asyncio.Future[None], _: object) -> None:
+        """Resolve a future in a later turn of its loop."""
+        self._futures.append(future)
+        if not self._is_awake and (loop := self.loop()) is not None:
+            self._is_awake = True
+            try:
+                loop.call_soon_threadsafe(self._resolve)
+            except RuntimeError:  # The loop is closed: nobody waits.
+                self._futures.clear()
+
+    def _resolve(self) -> None:
+        self._is_awake = False
+        futures = self._futures
+        while futures:
+            future = futures.popleft()
+            if not future.done():
+                future.set_result(None)
+
+
+class _LastWaker(threading.local):
+    """The waker that this thread has last asked for. Its next call most often needs the same one."""
+
+    waker: Waker | None = None
+
+
+_thread = _LastWaker()
+_wakers: WeakKeyDictionary[asyncio.AbstractEventLoop, Waker] = WeakKeyDictionary()
+
+
+def waker_of(loop: asyncio.AbstractEventLoop) -> Waker:
+    """Return the waker that all futures of an event loop share."""
+    waker = _thread.waker
+    if waker is None or waker.loop() is not loop:
+        waker = _thread.waker = _wakers.get(loop) or _wakers.setdefault(loop, Waker(loop))
+    return waker
