@@ -6,8 +6,8 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 
 from concoord_ray.client_on_ray.ensemble_connection import connections
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import gcs, member_requests
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.roles.member_directory import MemberReport
 
@@ -26,8 +26,8 @@ def find_closed_ports(plan: Plan) -> list[str]:
     """
     until_s = time.monotonic() + 2 * HANDSHAKE_TIMEOUT_S
     while True:
-        members = [] if gcs.is_guest(plan) else actors.members_of(plan)
-        unreached = list(find_unreached(plan, actors.describe(plan, members).reports.values()))
+        members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
+        unreached = list(find_unreached(plan, member_requests.describe(plan, members).reports.values()))
         closed = closed_port_warnings(unreached)
         if not unreached or time.monotonic() > until_s:
             return closed

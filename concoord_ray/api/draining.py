@@ -14,7 +14,7 @@ import ray
 
 from concoord_ray.api.resizing import has_former_members
 from concoord_ray.archive.ownership import Reason, holds_up_drain
-from concoord_ray.cluster import actors, gcs, placement
+from concoord_ray.cluster import gcs, gcs_notes, member_requests, placement, ray_nodes
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.members import is_cluster_ending
 from concoord_ray.cluster.placement import Observed
@@ -37,7 +37,7 @@ def find_node(text: str | None) -> str:
 
     Raises ConfigurationError unless exactly one node matches.
     """
-    nodes = actors.alive_nodes()
+    nodes = ray_nodes.alive_nodes()
 
     def named(name: str) -> list[str]:
         keys = ("NodeManagerAddress", "NodeManagerHostname", "NodeName")
@@ -68,9 +68,9 @@ def drain(node_id: str, timeout_s: float) -> None:
     until_s = time.monotonic() + timeout_s
     for name in gcs.plan_names():  # If another release runs one, this raises before the node is marked.
         gcs.find_record(name)
-    for gone in gcs.drained_nodes() - actors.alive_nodes().keys():
-        gcs.mark_drained(gone, is_drained=False)
-    gcs.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
+    for gone in gcs_notes.drained_nodes() - ray_nodes.alive_nodes().keys():
+        gcs_notes.mark_drained(gone, is_drained=False)
+    gcs_notes.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
     for name in gcs.plan_names():
         _await_unneeded(name, node_id, until_s)
 
@@ -105,6 +105,6 @@ def _why_needed(run: Run, node_id: str) -> str:
     if run.is_guest:
         return ""
     layout = gcs.find_layout(plan)
-    reports = actors.describe(plan, layout.members(plan.config)).reports
-    why = placement.why_needed(Observed(plan.config, layout, actors.find_nodes(), reports), node_id)
+    reports = member_requests.describe(plan, layout.members(plan.config)).reports
+    why = placement.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
     return why or ("former members are being stopped" if has_former_members(plan) else "")

@@ -32,7 +32,8 @@ from concoord_ray.client_on_ray.ensemble_connection import (
     stand_in,
 )
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster.gcs import Run
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import (
     check_implicit_start,
     config_of,

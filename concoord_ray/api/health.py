@@ -22,9 +22,10 @@ from concoord_ray.api.status_warnings import (
 from concoord_ray.archive.ownership import Reason
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import connection_to, find_relay
-from concoord_ray.cluster import actors, archive_requests, gcs, placement
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster import archive_requests, gcs, member_requests, named_actors, placement, ray_nodes
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.placement import Observed
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
@@ -149,17 +150,17 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     """
     if (relay := find_relay()) is not None:
         return relay.run(gather_status, plan)
-    gateways = actors.gateways_of(plan)
+    gateways = named_actors.gateways_of(plan)
     layout = gcs.find_layout(plan)
-    nodes = actors.find_nodes()
+    nodes = ray_nodes.find_nodes()
     run = gcs.find_run(plan)
     starved = [] if run is None else starvation_notes(run, nodes)
-    timeout_s = _STARVED_TIMEOUT_S if starved else actors.DESCRIBE_TIMEOUT_S
-    reports, faults = actors.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
+    timeout_s = _STARVED_TIMEOUT_S if starved else member_requests.DESCRIBE_TIMEOUT_S
+    reports, faults = member_requests.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
     replicas = [member for member in layout.members(plan.config) if member[0] is Role.REPLICA]
     is_any_silent = any(member not in reports and member not in faults for member in replicas)
     if is_any_silent and not any(report.is_leader for report in reports.values()):  # The leader may just be late.
-        reports |= actors.find_leader(plan, replicas, _LATE_LEADER_S)
+        reports |= member_requests.find_leader(plan, replicas, _LATE_LEADER_S)
     own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     own = dataclasses.replace(
         own, warnings=(*closed_port_warnings(find_unreached(plan, reports.values())), *own.warnings)
@@ -191,7 +192,9 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
 
 
-def _status_of(plan: Plan, seen: Observed, faults: dict[actors.Key, str], found: list[actors.Key]) -> EnsembleStatus:
+def _status_of(
+    plan: Plan, seen: Observed, faults: dict[named_actors.Key, str], found: list[named_actors.Key]
+) -> EnsembleStatus:
     """Return the status that follows from members' reports and faults. ``found`` are the gateways."""
     nodes = [str(node) for _, node in found]
     members = seen.layout.members(seen.config)

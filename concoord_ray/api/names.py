@@ -10,7 +10,7 @@ from typing import Any
 
 import ray
 
-from concoord_ray.cluster import gcs
+from concoord_ray.cluster import gcs_notes
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.ray_private.worker import is_forked, is_worker
@@ -28,7 +28,7 @@ def or_default(name: str | None = None) -> str:
 
 def _find_job_default() -> str | None:
     """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
-    return gcs.find_job_default(ray.get_runtime_context().get_job_id())
+    return gcs_notes.find_job_default(ray.get_runtime_context().get_job_id())
 
 
 @functools.cache

@@ -32,8 +32,8 @@ from concoord_ray.api.recovery_state import (
 from concoord_ray.api.rescue_directory import naming_rescue_directory, rescue
 from concoord_ray.api.restore_sources import checked_time, own_archive
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to, detach
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster import gcs, member_requests, ray_nodes, run_plan
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.initial_snapshot import (
     OnProgress,
     Restored,
@@ -43,8 +43,9 @@ from concoord_ray.cluster.initial_snapshot import (
     unobserved,
 )
 from concoord_ray.cluster.members import await_nodes, build, destroy
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of, with_environment
-from concoord_ray.cluster.start_from_disks import find_replaced
+from concoord_ray.cluster.state_on_disks import find_replaced
 from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConcoordError,
@@ -108,7 +109,7 @@ def recover(
     wall_ns = checked_time(at)
     if not ray.is_initialized():
         ray.init()
-    actors.check_is_in_cluster("recover()")
+    ray_nodes.check_is_in_cluster("recover()")
     until_s = time.monotonic() + timeout_s
 
     # Choose the state.
@@ -159,7 +160,7 @@ def _new_plan(
     generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
     rescued = rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
     ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
-    secret = gcs.new_secret()
+    secret = run_plan.new_secret()
     return Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
 
 
@@ -220,7 +221,7 @@ def _last_token(old: Plan | None, saved: SavedState) -> int:
 
     This also proves, before anything is stopped, that the snapshot can be read.
     """
-    reports = () if old is None else actors.describe(old, actors.members_of(old)).reports.values()
+    reports = () if old is None else member_requests.describe(old, gcs.members_of(old)).reports.values()
     logged = (decode_outline(value).last_token for value in saved.values[-1:])
     return max([unloaded(saved).state.last_token, *logged, *(each.last_token for each in reports)])
 

@@ -15,10 +15,10 @@ from concoord_ray.api.replica_snapshots import live_replicas, snapshot_of_any
 from concoord_ray.api.restore_sources import checked_source, flush_if_recent, read_source
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import NO_STATE, RunInfo
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan, Rescued
+from concoord_ray.cluster import gcs, member_requests
 from concoord_ray.cluster.initial_snapshot import OnProgress, unobserved
-from concoord_ray.cluster.start_from_disks import find_in_temp_dirs, find_saved
+from concoord_ray.cluster.run_plan import Plan, Rescued
+from concoord_ray.cluster.state_on_disks import find_in_temp_dirs, find_saved
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.protocol.saved_state import SavedState
 
@@ -144,7 +144,7 @@ def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float)
             continue
         patience_s = min(_FAULTY_ANSWERS_S, max(1.0, until_s - time.monotonic()))
         try:
-            data = actors.snapshot_of(old, replica.index, 0, patience_s)
+            data = member_requests.snapshot_of(old, replica.index, 0, patience_s)
         except (ConcoordError, ray.exceptions.RayError) as error:
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import ray
 
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.cluster import actors
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import member_requests
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError
 from concoord_ray.protocol.snapshots import SnapshotFailed
 
@@ -33,7 +33,7 @@ def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: fl
     for position, (index, slot) in enumerate(replicas):
         share_s = max(1.0, (until_s - time.monotonic()) / (len(replicas) - position))
         try:
-            return index, actors.snapshot_of(plan, index, slot, share_s)
+            return index, member_requests.snapshot_of(plan, index, slot, share_s)
         except SnapshotFailed:
             raise
         except (ConcoordError, ray.exceptions.RayError) as error:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from concoord_ray.cluster.gcs import Plan, Rescued
+from concoord_ray.cluster.run_plan import Plan, Rescued
 from concoord_ray.disk.files import machine_faults, make_directory, snapshot_path, write_file
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.errors import ConfigurationError

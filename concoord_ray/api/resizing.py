@@ -12,10 +12,10 @@ import msgspec
 
 from concoord_ray.api.health import EnsembleStatus, await_answer, gather_status
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import actors, environment, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import environment, gcs, named_actors
 from concoord_ray.cluster.members import await_nodes
 from concoord_ray.cluster.placement import Layout, PendingResize
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.errors import (
     CallTimeout,
@@ -68,7 +68,7 @@ def _layout_to_resize(plan: Plan) -> Layout:
 
 def has_former_members(plan: Plan) -> bool:
     """Return whether actors still run that the layout no longer has."""
-    return not set(actors.running_members(plan)) <= set(actors.members_of(plan))
+    return not set(named_actors.running_members(plan)) <= set(gcs.members_of(plan))
 
 
 def shut_down_error(name: str) -> ConfigurationError:

@@ -38,11 +38,22 @@ from concoord_ray.archive.manifest import Successor
 from concoord_ray.archive.ownership import Begin, OwnershipState, Release, Secret
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
-from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
-from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster import (
+    archive_requests,
+    discovery,
+    environment,
+    gcs,
+    member_requests,
+    members,
+    named_actors,
+    ray_nodes,
+    run_plan,
+)
+from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.initial_snapshot import check_kept_calls, replayed, retry_missing_code, unloaded
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
-from concoord_ray.cluster.start_from_disks import delete_stored
+from concoord_ray.cluster.state_on_disks import delete_stored
 from concoord_ray.disk.files import write_file
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
 from concoord_ray.handover import claiming
@@ -92,7 +103,7 @@ def restart(
     until_s = time.monotonic() + timeout_s
     if not ray.is_initialized():
         ray.init()
-    actors.check_is_in_cluster("restart()")
+    ray_nodes.check_is_in_cluster("restart()")
     with _one_at_a_time(name, until_s):
         return _restart(name, settings, until_s, new_secret=new_secret)
 
@@ -105,7 +116,7 @@ def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
         """Only the name of this actor matters. Ray gives it to one process, and frees it if that process dies."""
 
     turns = ray.remote(Restarter).options(
-        name=f"restart of {name}", namespace=gcs.NAMESPACE, num_cpus=0, resources=actors.on_head()
+        name=f"restart of {name}", namespace=run_plan.NAMESPACE, num_cpus=0, resources=ray_nodes.on_head()
     )
     turn: Any = None
     while turn is None:
@@ -158,7 +169,7 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
     """Return the plan of the run that is to replace ``old``. Raises ConfigurationError if none can."""
     plan = old.plan
     before = old.plan.config
-    run_id = gcs.new_run_id()
+    run_id = run_plan.new_run_id()
     size = {} if old.layout is None else (old.layout.wanted or old.layout.size)._asdict()
     config = config_of(**asdict(before) | size | {name: each for name, each in settings.items() if each is not None})
     if is_older(RELEASE, old.release):
@@ -168,7 +179,7 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
             "restart() can neither change archive nor lower max_frame_bytes, since connected processes rely on them. "
             "Call backup(), and then recover(source=..., force=True) with the new setting; holders lose their locks."
         )
-    plan = replace(plan, config=config, secret=gcs.new_secret() if new_secret else plan.secret, is_first=False)
+    plan = replace(plan, config=config, secret=run_plan.new_secret() if new_secret else plan.secret, is_first=False)
     generation = next_generation(time.time(), (plan.generation,))
     return replace(plan, generation=generation, run_id=run_id, data_name=f"{plan.ensemble}.{run_id}", replaced=())
 
@@ -186,9 +197,9 @@ def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
 def _finish_last_restart(name: str, until_s: float) -> None:
     """Wait until no reconciler is busy with a restart, and remove what that has left. Raises CallTimeout."""
     while (beside := gcs.find_beside(name)) is not None:
-        found = (actors.find_actor(each) for each in actors.all_names(name) if each.endswith(":reconciler"))
+        found = (named_actors.find_actor(each) for each in named_actors.all_names(name) if each.endswith(":reconciler"))
         calls = [actor.wake.remote() for actor in found if actor]  # It answers only after ``_switch``.
-        if len(actors.wait(calls, _left_s(until_s))) < len(calls):
+        if len(member_requests.wait_for_all(calls, _left_s(until_s))) < len(calls):
             raise CallTimeout(f"A restart of {name!r} has not ended yet, and goes on. Call restart() again later.")
         _tidy(beside)
     members.sweep(name)
@@ -200,7 +211,7 @@ def _finish_last_restart(name: str, until_s: float) -> None:
 def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
     """Try the state on the waiting members of ``plan``, and then have them serve in place of those of ``old``."""
     until_s = time.monotonic() + timeout_s
-    actors.spare(plan.reconciler_name)  # If the restart fails, this actor still has to say why.
+    named_actors.spare(plan.reconciler_name)  # If the restart fails, this actor still has to say why.
     try:
         _try_state(_serving(plan.name, old.run_id).plan, plan, until_s)
         reports = members.await_members(plan, until_s)
@@ -224,7 +235,7 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     # A follower has time for this.
     index = max(replicas, key=lambda each: (not each.is_leader, each.applied_slot)).member.index
     slot = max(each.applied_slot for each in replicas)
-    saved = SavedState.of(actors.snapshot_of(old, index, slot, _left_s(until_s)))
+    saved = SavedState.of(member_requests.snapshot_of(old, index, slot, _left_s(until_s)))
     check_kept_calls(saved, f"the ensemble {old.name!r}")
     known = {each.object_id for each in unloaded(saved).quarantined}
     tried = SavedState.of(replayed(plan, 0, replace(saved, values=(value_with(()),)), until_s))  # A slot finds faults.
@@ -238,8 +249,8 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
 def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
     """Have the old run release its archive, and the new one claim it. No process has to start while calls wait."""
     archive_requests.await_writer(old, until_s, "")
-    actors.kill(plan.controller_name)  # Its successor has the new members' release and environment.
-    _await(lambda: actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
+    named_actors.kill(plan.controller_name)  # Its successor has the new members' release and environment.
+    _await(lambda: named_actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
     controller = create_controller(plan)
     ray.get(controller.wake.remote(), timeout=_left_s(until_s))
     while (run := _serving(plan.name, old.run_id)).ownership is not None:
@@ -255,7 +266,7 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     _change_places(old, plan, lambda waiting: waiting.with_ownership(record))
     controller.wake.remote()
     for member in _members(old, Role.REGISTRY):  # Their clients then ask Ray.
-        actors.kill(old.actor_name(*member))
+        named_actors.kill(old.actor_name(*member))
     _await(lambda: gcs.is_running(plan), until_s, "The claim")
 
 
@@ -265,13 +276,13 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     The replicas that answer a read have all earlier calls between them. If the same processes have then stopped
     serving, they have the later ones too. A replica that restarts finds no view any more, and so serves nobody.
     """
-    before = _describe(old, actors.members_of(old))
+    before = _describe(old, gcs.members_of(old))
     if faulty := next((each for each in before if each.data_fault), None):
         raise ConfigurationError(f"{faulty.member} could not come back after a failure: {faulty.data_fault}.")
     _await_leader(old, old.config.quorum_timeout_s)
     serving = {(Role.REPLICA, each.member.index): each.member for each in before if each.member.role is Role.REPLICA}
     former = _change_places(old, plan, lambda waiting: replace(waiting, phase=Phase.RUNNING))
-    replicas = actors.find_members(old, serving)
+    replicas = named_actors.find_members(old, serving)
     ray.get([actor.stop_serving.remote() for actor in replicas.values()], timeout=_ANSWER_S)
     after = _describe(old, serving)
     in_views = {(Role.REPLICA, index) for each in after if each.view for index in each.view.replicas}
@@ -280,9 +291,9 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     # The leader's state is the one that callers have seen, also if there is no time left to repair a follower's.
     source = max(after, key=lambda each: (each.is_leader, each.applied_slot))
     taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(each.applied_slot for each in after))
-    actors.wait([taking], _LAST_SLOT_S)
+    member_requests.wait_for_all([taking], _LAST_SLOT_S)
     _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.
-    stopped = [member for member in actors.running_members(old) if member[0] is not Role.REPLICA]
+    stopped = [member for member in named_actors.running_members(old) if member[0] is not Role.REPLICA]
     timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
     with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:
         timer.start()
@@ -302,7 +313,7 @@ def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> R
     if waiting is not None and former is not None and gcs.replace_beside(plan.name, waiting, former):
         while (run := gcs.find_run(old)) is not None and run.phase is Phase.RUNNING:
             if gcs.succeed(run, as_current(waiting)):
-                actors.kill(old.reconciler_name)
+                named_actors.kill(old.reconciler_name)
                 return former
     raise ConfigurationError("Another process has stopped or restarted it meanwhile.")
 
@@ -311,7 +322,7 @@ def _keep_way_back(plan: Plan, saved: SavedState) -> None:
     """Write an earlier release's last snapshot to this node's disk, in that release's format."""
     folder = Path(plan.config.storage, plan.name)
     if not (plan.config.storage and folder.is_dir()):
-        folder = session_directory(actors.alive_nodes()[ray.get_runtime_context().get_node_id()])
+        folder = session_directory(ray_nodes.alive_nodes()[ray.get_runtime_context().get_node_id()])
     path = folder / f"{plan.name}-{claiming.WAY_BACK}"
     write_file(path, saved.snapshot, ensemble=saved.ensemble, slot=saved.next_slot, version=format_of(saved.snapshot))
     claiming.record_way_back(plan, f"{path} on {socket.gethostname()}")
@@ -342,7 +353,7 @@ def _tidy(beside: Run) -> None:
 def _bring_back(former: Run, failed: Run) -> None:
     """Restart the former run's processes, which have stopped serving but have their data. Then make it current."""
     plan = former.plan
-    running = actors.running_members(former.plan)
+    running = named_actors.running_members(former.plan)
 
     def find_processes() -> set[tuple[str, int]]:
         return {(each.node_id, each.pid) for each in _describe(plan, running)}
@@ -353,7 +364,7 @@ def _bring_back(former: Run, failed: Run) -> None:
         with contextlib.suppress(CallTimeout):  # The ensemble may do without those that are late.
             _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _TIDY_S / 2, "")
     gcs.succeed(failed, replace(former, started=()))
-    actors.announce_view(plan, running)
+    member_requests.announce_view(plan, running)
 
 
 def _complete(former: Run, current: Run) -> None:
@@ -367,8 +378,8 @@ def _complete(former: Run, current: Run) -> None:
     if old.secret != plan.secret:
         return
     has_changed = (former.release, old.config.max_frame_bytes) != (RELEASE, plan.config.max_frame_bytes)
-    for key, report in actors.describe(old, actors.gateways_of(old), _ANSWER_S).reports.items():
-        if (has_changed or report.certificates) and (actor := actors.find_actor(old.actor_name(*key))):
+    for key, report in member_requests.describe(old, named_actors.gateways_of(old), _ANSWER_S).reports.items():
+        if (has_changed or report.certificates) and (actor := named_actors.find_actor(old.actor_name(*key))):
             ray.kill(actor, no_restart=False)
 
 
@@ -376,34 +387,34 @@ def _remove(run: Run, current: Plan) -> None:
     """Remove the members of a run that is in no record, and their data."""
     plan = run.plan
     if plan.config.storage:  # A member that still runs would write its files again.
-        actors.wait([*_stop(plan, Role.ACCEPTOR), *_stop(plan, Role.REPLICA)], _ANSWER_S)
+        member_requests.wait_for_all([*_stop(plan, Role.ACCEPTOR), *_stop(plan, Role.REPLICA)], _ANSWER_S)
     members.remove_succeeded(plan, current)
     if plan.config.storage:
-        delete_stored(plan, run.layout.nodes.values() if run.layout else actors.alive_nodes())
+        delete_stored(plan, run.layout.nodes.values() if run.layout else ray_nodes.alive_nodes())
 
 
 def _members(plan: Plan, role: Role) -> list[tuple[Role, int]]:
-    return [member for member in actors.running_members(plan) if member[0] is role]
+    return [member for member in named_actors.running_members(plan) if member[0] is role]
 
 
-def _describe(plan: Plan, asked: Iterable[actors.Key]) -> list[MemberReport]:
-    return list(actors.describe(plan, list(asked), _ANSWER_S).reports.values())
+def _describe(plan: Plan, asked: Iterable[named_actors.Key]) -> list[MemberReport]:
+    return list(member_requests.describe(plan, list(asked), _ANSWER_S).reports.values())
 
 
 def _stop(plan: Plan, role: Role) -> list[Any]:
     """Tell the members with this role to close their connections, and return the refs of these calls."""
-    return [actor.stop.remote() for actor in actors.find_members(plan, _members(plan, role)).values()]
+    return [actor.stop.remote() for actor in named_actors.find_members(plan, _members(plan, role)).values()]
 
 
-def _restart_processes(plan: Plan, keys: Iterable[actors.Key]) -> None:
-    for actor in actors.find_members(plan, keys).values():
+def _restart_processes(plan: Plan, keys: Iterable[named_actors.Key]) -> None:
+    for actor in named_actors.find_members(plan, keys).values():
         ray.kill(actor, no_restart=False)
 
 
 def _await_leader(plan: Plan, timeout_s: float) -> None:
     """Wait until a run's leader answers a read. Raises QuorumLost."""
     boot = plan.boot(Role.CLIENT, 0)
-    with contextlib.closing(Client(boot, actors.RayDiscovery(boot), "a restart")) as client:
+    with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "a restart")) as client:
         client.start()
         client.wait_until_open(timeout_s)
         await_answer(client, timeout_s)

@@ -16,8 +16,8 @@ from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import Manifest, RunInfo
 from concoord_ray.archive.point_in_time import state_at
-from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.initial_snapshot import OnProgress, step
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.disk.files import (
     parse_file,
     read_file,

@@ -20,9 +20,9 @@ from concoord_ray.api.spread_families import linked
 from concoord_ray.archive.chain import time_text
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import gcs, ray_nodes
 from concoord_ray.cluster.initial_snapshot import OnProgress, replayed, step, unloaded, unobserved
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
 from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
 from concoord_ray.protocol.family_keys import home_of, split_name
@@ -57,7 +57,7 @@ def restore(
     ``max_frame_bytes``.
     """
     check_has_members("restore()")
-    actors.check_is_in_cluster("restore()")
+    ray_nodes.check_is_in_cluster("restore()")
     until_s = time.monotonic() + timeout_s
     wall_ns = checked_time(at)
     name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from concoord_ray.api.ensemble import current_plan
 from concoord_ray.client_on_ray.ensemble_connection import ask, ask_any
-from concoord_ray.cluster import gcs
+from concoord_ray.cluster import gcs_notes
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.protocol.commands import LinkShards, Lookup, ObjectInfo
 from concoord_ray.protocol.family_keys import other_list
@@ -51,7 +51,7 @@ def check_list(name: str, ensembles: tuple[str, ...]) -> None:
     An ensemble that has lost its state cannot refuse that itself. So ``note_list`` tells the GCS which others to ask.
     """
     ours = set(ensembles)
-    for spread in gcs.find_spreads(name):
+    for spread in gcs_notes.find_spreads(name):
         if ours.isdisjoint(spread.ensembles) or ours == set(spread.ensembles):
             continue
         running = list(filter(current_plan, spread.ensembles))
@@ -64,14 +64,14 @@ def check_list(name: str, ensembles: tuple[str, ...]) -> None:
                 f"The family {name!r} was created for {spread.ensembles}, a list that cannot be changed. If you have "
                 f"deleted it, start {stopped} once more to confirm that. Else give the same ensemble=, or another name."
             )
-        gcs.mark_spread(name, spread, is_spread=False)
+        gcs_notes.mark_spread(name, spread, is_spread=False)
 
 
 def note_list(name: str, ensembles: tuple[str, ...]) -> None:
     """Record for ``check_list`` that a family spreads over these ensembles."""
     plans = filter(None, map(current_plan, ensembles))
     durable = [plan.name for plan in plans if plan.config.storage or plan.config.archive]
-    gcs.mark_spread(name, gcs.Spread(list(ensembles), durable), is_spread=True)
+    gcs_notes.mark_spread(name, gcs_notes.Spread(list(ensembles), durable), is_spread=True)
 
 
 def linked(family: ObjectInfo) -> ObjectInfo:

@@ -21,10 +21,11 @@ from concoord_ray.api.status_warnings import notes_on_ray
 from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.ownership import DesiredState
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import actors, environment, gcs
-from concoord_ray.cluster.gcs import NameRecord, Plan, Run
+from concoord_ray.cluster import environment, gcs, member_requests, named_actors, run_plan
+from concoord_ray.cluster.gcs import NameRecord, Run
 from concoord_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.cluster.members import build, check_disks, destroy
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import check_agreement, for_restart, switch
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
@@ -157,7 +158,7 @@ def _first_run(
     if config.archive:
         return first_run(name, config, given, desired, until_s)
     if (run := find_stopped(name, config, until_s)) is None:
-        return Run(Plan(name, uuid.uuid4().hex, gcs.new_secret(), config, next_generation(time.time())))
+        return Run(Plan(name, uuid.uuid4().hex, run_plan.new_secret(), config, next_generation(time.time())))
     run = for_restart(run, given)
     if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
         return first_run(name, run.plan.config, given, desired, until_s)
@@ -185,7 +186,7 @@ def _await_leader(plan: Plan, until_s: float) -> None:
     """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
     client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
     logged = ""
-    faults: dict[actors.Key, str] = {}
+    faults: dict[named_actors.Key, str] = {}
     while True:
         left_s = until_s - time.monotonic()
         patience_s = min(_LEADERLESS_S, max(1.0, left_s))
@@ -193,8 +194,10 @@ def _await_leader(plan: Plan, until_s: float) -> None:
             client.wait_until_open(patience_s)
             await_answer(client, patience_s)
         except QuorumLost as error:
-            members = [] if gcs.is_guest(plan) else actors.members_of(plan)
-            faults |= actors.describe(plan, members).faults  # A member with a full disk fails anew after each start.
+            members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
+            faults |= member_requests.describe(
+                plan, members
+            ).faults  # A member with a full disk fails anew after each start.
             check_disks(plan, members, faults)
             if closed := find_closed_ports(plan):
                 raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None

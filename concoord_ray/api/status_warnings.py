@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from concoord_ray.cluster import gcs
+from concoord_ray.cluster import gcs, gcs_notes
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.paxos.messages import Role
@@ -115,4 +115,4 @@ def notes_on_ray() -> list[str]:
 
     In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
     """
-    return [*untested_release(), *gcs.find_losses()]
+    return [*untested_release(), *gcs_notes.find_losses()]

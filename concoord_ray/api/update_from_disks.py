@@ -13,10 +13,11 @@ import time
 from msgspec.structs import replace
 
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import gcs, members
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster import members, run_plan
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.initial_snapshot import check_kept_calls, retry_missing_code, unloaded
-from concoord_ray.cluster.start_from_disks import find_last_snapshot
+from concoord_ray.cluster.run_plan import Plan
+from concoord_ray.cluster.state_on_disks import find_last_snapshot
 from concoord_ray.handover.claiming import record_way_back
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.fencing_tokens import next_generation
@@ -33,7 +34,7 @@ class UpdateFromDisks:
         size = state.size or Size(old.config.acceptors, old.config.replicas)
         config = replace(old.config, acceptors=size.acceptors, replicas=size.replicas)
         members.await_nodes(old.name, config, size, until_s)
-        run_id = gcs.new_run_id()
+        run_id = run_plan.new_run_id()
         plan = Plan(
             old.name,
             old.ensemble,

@@ -58,8 +58,9 @@ from concoord_ray.classic.private_files import create_token, private_directory
 from concoord_ray.classic.user_classes import load_class
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, ask, connection_to
 from concoord_ray.client_on_ray.ray_connection import connect, find_cluster
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Phase, Plan
+from concoord_ray.cluster import gcs, member_requests, placement_groups, ray_nodes
+from concoord_ray.cluster.gcs import Phase
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.config import Config
 from concoord_ray.errors import (
@@ -204,7 +205,7 @@ def _run(role: Role, options: argparse.Namespace) -> int:
             connect_or_start(options.address)
         else:
             connect(found.ray_address)
-        actors.check_is_in_cluster()
+        ray_nodes.check_is_in_cluster()
         ending.catch()  # Again, since Ray has installed its own signal handlers.
         plan = _start_ensemble(options) if found is None else _find_ensemble(found)
         with _membership(plan, role, may_add=found is not None) as terminal:
@@ -404,8 +405,8 @@ class _MemberLog:
             return
         member = self._terminal.role, gcs.find_layout(plan).newest[ordinal]
         if self._daemon:
-            actors.send_log(plan, member, self._daemon, self._level)
-        excerpt = actors.read_log(plan, member, self._position, self._level)
+            member_requests.send_log(plan, member, self._daemon, self._level)
+        excerpt = member_requests.read_log(plan, member, self._position, self._level)
         self._position = excerpt.end
         for record in excerpt.records():
             say(self._formatter.format(record))
@@ -689,7 +690,7 @@ def _turn(plan: Plan, until_s: float) -> Iterator[None]:
 def _taken(plan: Plan) -> set[str]:
     """Return the names of the locks that terminals of the ensemble hold."""
     prefix = f"{plan.group_name}:"
-    return {name.removeprefix(prefix) for name in actors.names_in_use() if name.startswith(prefix)}
+    return {name.removeprefix(prefix) for name in placement_groups.names_in_use() if name.startswith(prefix)}
 
 
 def _acquire(plan: Plan, name: str) -> PlacementGroup | None:

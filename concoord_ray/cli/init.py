@@ -10,9 +10,9 @@ from typing import Any
 from concoord_ray.api import ensemble
 from concoord_ray.cli.options import add_command
 from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster.actors import find_nodes
+from concoord_ray.cluster.disk_scan import count_nodes
+from concoord_ray.cluster.ray_nodes import find_nodes
 from concoord_ray.cluster.settings import config_of, parse, with_environment
-from concoord_ray.cluster.start_from_disks import count_nodes
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 

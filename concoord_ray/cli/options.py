@@ -10,7 +10,7 @@ from typing import Any
 from concoord_ray.api import lookup
 from concoord_ray.api.names import or_default
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 
 #: Runs a subcommand, and returns its exit code.

@@ -10,7 +10,7 @@ from concoord_ray.api import draining, resizing, restart_members
 from concoord_ray.cli.options import AddCommand, add_command, add_number, add_timeout, existing_plan
 from concoord_ray.cli.output import NODE_CHARACTERS
 from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster import gcs
+from concoord_ray.cluster import gcs_notes
 from concoord_ray.cluster.settings import parse
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
@@ -97,7 +97,7 @@ def _drain(options: argparse.Namespace) -> int:
     connect(options.address)
     node_id = draining.find_node(options.node)
     if options.undo:
-        gcs.mark_drained(node_id, is_drained=False)
+        gcs_notes.mark_drained(node_id, is_drained=False)
     else:
         draining.drain(node_id, options.timeout)
     print(f"Node {node_id[:NODE_CHARACTERS]} may {'have members again' if options.undo else 'go'}.")

@@ -44,8 +44,10 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.actors import RayDiscovery, describe, find_actor
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster.discovery import RayDiscovery
+from concoord_ray.cluster.member_requests import describe
+from concoord_ray.cluster.named_actors import find_actor
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import ray
 
-from concoord_ray.cluster import gcs
+from concoord_ray.cluster import run_plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import check_tls
@@ -32,7 +32,7 @@ def connect(address: str) -> None:
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
     try:
         with _muted_stderr():  # Ray's C++ code reports there that its log is off.
-            ray.init(address=found, namespace=gcs.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
+            ray.init(address=found, namespace=run_plan.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
     except (ConnectionError, ImportError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
         more = ""
         if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.

@@ -22,7 +22,7 @@ from concoord_ray.client.fast_path import in_background
 from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connections
-from concoord_ray.cluster import gcs
+from concoord_ray.cluster import gcs_notes
 from concoord_ray.errors import QuorumLost
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
@@ -188,7 +188,7 @@ def watch_end(client: Client, keeper: str) -> None:
 
     def mark() -> None:
         try:
-            gcs.mark_keeper(*key, is_keeper=True)
+            gcs_notes.mark_keeper(*key, is_keeper=True)
             _watched[key] = True
         except Exception as error:  # Any error of Ray. The next use tries again.
             logger.info("the objects of %s may outlive it: %r", keeper, error)

@@ -1,62 +1,52 @@
-"""Run the ensemble's roles as Ray actors: place, start, find, ask and stop them.
+"""The Ray actors around the ensemble's roles, and the options with which they are created.
 
 The actors are named, detached and restarted by Ray. The constructor argument is all that an actor needs to start again
 on any node, and is so small that Ray keeps it inline. The actor imports the installed package, so its code does not
 depend on the job that created it.
 
-The acceptor, replica and registry with the same index share a placement group, which is bound to one node. Ray restarts
-their processes there; only the reconciler (``cluster.reconciler``) takes them to another node.
+A process of another release unpickles these classes when it looks an actor up, and with them the names of all their
+methods. So the classes stay in this module, and no method is added or renamed.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import gc
 import logging
 import os
 import threading
-import time
 import warnings
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 import ray
-from ray.util.placement_group import PlacementGroup, placement_group
+from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
-from typing_extensions import override
 
-from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import NAMESPACE, Plan
-from concoord_ray.cluster.placement import Layout, Node
+from concoord_ray.cluster import gcs, gcs_notes
+from concoord_ray.cluster.discovery import RayDiscovery
+from concoord_ray.cluster.named_actors import find_actor
+from concoord_ray.cluster.placement_groups import (
+    ROLE_MEMORY_BYTES,
+)
+from concoord_ray.cluster.ray_nodes import look_for_autoscaler
+from concoord_ray.cluster.run_plan import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
-from concoord_ray.net.handshake import Address
 from concoord_ray.net.peers import Backoff
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, reserve
-from concoord_ray.paxos.membership import Size
-from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, ordinal_of
+from concoord_ray.net.sockets import reserve
+from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, ordinal_of
 from concoord_ray.ray_private.cluster import (
-    ACCELERATOR_LABEL,
-    GROUP_LABEL,
-    HEAD_RESOURCE,
-    NODE_LABEL,
-    MonitorMode,
     draining_nodes,
-    is_gcs_in_memory,
-    monitor_mode,
     session_directory,
     without_advice_on_groups,
     worker_ports,
 )
-from concoord_ray.ray_private.worker import StoredValue, is_ray_client, store_for_owner
+from concoord_ray.ray_private.worker import StoredValue, store_for_owner
 from concoord_ray.roles.member_directory import (
     Boot,
-    Discovery,
-    MemberReport,
-    MembersChanged,
     ProcessInfo,
     gateway_index,
 )
@@ -72,272 +62,23 @@ if TYPE_CHECKING:
     from concoord_ray.roles.registry import RegistryRole
     from concoord_ray.roles.replica import ReplicaRole
 
-#: The memory request of a role. Ray refuses empty bundles. Even a small share of a CPU would make the last whole CPU of
-#: a node unavailable to tasks.
-ROLE_MEMORY_BYTES = 1 << 20
-_BUNDLE_MEMORY_BYTES = 3 * ROLE_MEMORY_BYTES
-_BUNDLE = {"memory": float(_BUNDLE_MEMORY_BYTES)}
 
-
-def check_is_in_cluster(what: str = "This") -> None:
-    """Raise ConfigurationError if this process is connected by Ray Client. ``what`` names the refused operation."""
-    if is_ray_client():
-        raise ConfigurationError(
-            f"{what} acts on the cluster's nodes or disks, which Ray Client (ray://...) does not reach. Run it on a "
-            f"node of the cluster, for example by 'ray job submit' or 'kubectl exec'."
-        )
-
-
-def alive_nodes() -> dict[str, Any]:
-    """Return Ray's descriptions of the nodes that count as alive, by node id."""
-    check_is_in_cluster()
-    nodes: Any = ray.nodes  # It has no types.
-    return {node["NodeID"]: node for node in nodes() if node["Alive"]}
-
-
-def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
-    """Return the live nodes by id. ``failed`` names the nodes on which members have lately failed to work."""
-    nodes = alive_nodes()
-    draining = draining_nodes() | gcs.drained_nodes()
-    head_id = _head_of(nodes)
-    mode = head_id and gcs.find_monitor_mode(head_id)
-    has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
-    is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
-    ends_with_head = is_autoscaled and is_gcs_in_memory()
-    return {
-        node_id: Node(
-            node_id,
-            node["Labels"],
-            has_room=can_hold_members(node),
-            has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get(ACCELERATOR_LABEL)),
-            is_head=HEAD_RESOURCE in node["Resources"],
-            may_scale_down=is_autoscaled and HEAD_RESOURCE not in node["Resources"],
-            is_default_node=ends_with_head and node_id == head_id,
-            is_draining=node_id in draining,
-            has_failed=node_id in failed,
-        )
-        for node_id, node in nodes.items()
-    }
-
-
-def _head_of(nodes: Mapping[str, Any]) -> str | None:
-    """Return the id of the head node, None if there is none."""
-    return next((node_id for node_id, node in nodes.items() if HEAD_RESOURCE in node["Resources"]), None)
-
-
-def look_for_autoscaler() -> bool:
-    """Record whether the cluster has an autoscaler, which only a process on the head can see.
-
-    Return False if the GCS still lacks that record. Until the record exists, ``find_nodes`` assumes no autoscaler.
-    """
-    head_id = _head_of(alive_nodes())
-    if head_id is None or gcs.find_monitor_mode(head_id) is not None:
-        return True
-    if (mode := monitor_mode(ray.get_runtime_context().get_session_name())) is not None:
-        gcs.set_monitor_mode(head_id, mode)
-    return mode is not None
-
-
-def on_head() -> dict[str, float]:
-    """Return the resource request that schedules a task or actor on the head node, even if the head is replaced."""
-    return {HEAD_RESOURCE: 0.001} if _head_of(alive_nodes()) else {}
-
-
-def request_nodes(config: Config, count: int, besides: Collection[str], name: str = "") -> PlacementGroup:
-    """Create a pending placement group that makes an autoscaler add ``count`` nodes.
-
-    The nodes in ``besides`` cannot satisfy the request. The calling code has to remove the placement group.
-    """
-    others = {NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
-    selectors = [others | config.label_selector] * count
-    made: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
-    return made
-
-
-def all_groups_of(plan: Plan) -> list[PlacementGroup]:
-    """Return all existing placement groups of the plan's run."""
-    return existing(group_name for group_name in group_names(plan.name) if plan.has_group(group_name))
-
-
-def group_names(name: str) -> list[str]:
-    """Return the names of all placement groups that ensembles with this name have ever had, removed ones included."""
-    table: Any = ray.util.placement_group_table  # It has no types.
-    names = [str(group["name"]) for group in table().values()]
-    return [group_name for group_name in names if group_name.startswith(f"concoord:{name}:")]
-
-
-def can_hold_members(node: Mapping[str, Any]) -> bool:
-    """Return whether a node (an entry of ``ray.nodes``) has enough total memory for one member of each role."""
-    return bool(node["Resources"].get("memory", 0.0) >= _BUNDLE_MEMORY_BYTES)
-
-
-def _group(name: str, node_id: str) -> PlacementGroup:
-    """Return the placement group with this name. If there is none, create it on the node, with one bundle."""
-    found = existing([name])  # Asking first avoids an error in Ray's log.
-    if found:
-        return found[0]
-    try:
-        made: PlacementGroup = placement_group(
-            [_BUNDLE], name=name, lifetime="detached", bundle_label_selector=[{NODE_LABEL: node_id}]
-        )
-    except ray.exceptions.RaySystemError:  # Another process was first.
-        (made,) = existing([name])
-    return made
-
-
-def existing(names: Iterable[str]) -> list[PlacementGroup]:
-    """Return the existing placement groups with these names, whichever process created them.
-
-    ``ray.util.get_placement_group`` would search only this process's Ray namespace, which differs for each driver.
-    """
-    wanted = set(names)
-    found = _present() if wanted else []
-    return [PlacementGroup(ray.PlacementGroupID.from_hex(group_id)) for name, group_id in found if name in wanted]
-
-
-def names_in_use() -> set[str]:
-    """Return the names of all existing placement groups of the cluster."""
-    return {name for name, _ in _present()}
-
-
-def _present() -> list[tuple[str, str]]:
-    """Return the name and id of every placement group that has not been removed."""
-    table: Any = ray.util.placement_group_table
-    return [(group["name"], group_id) for group_id, group in table().items() if group["state"] != "REMOVED"]
-
-
-#: A member as Ray knows it: its role and index; for a gateway, its role and node id.
-Key = tuple[Role, Union[int, str]]
-_K = TypeVar("_K", bound=Key)
 #: A function that creates the reconciler if there is none. Registries call this function regularly.
 Revive = Callable[[Plan], object]
 
-_decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
 
 logger = logging.getLogger(__name__)
 
 #: The concurrency group (an event loop of its own) that answers ``describe``.
 _STATUS = "status"
 
-#: Timeout of ``describe``; a member that takes longer counts as absent.
-DESCRIBE_TIMEOUT_S = 1.0
-
-#: How long an orderly stop waits for the members to answer, and then for their last snapshots.
-_STOP_SERVING_TIMEOUT_S = 3.0
-_SAVE_TIMEOUT_S = 60.0
-
-#: Timeout of ``log_to``.
-_LOG_TIMEOUT_S = 5.0
 
 #: A member that has left the ensemble exits after this time, unless its actor has been killed by then.
 _KILLED_WITHIN_S = 10.0
 
-#: How often a member checks whether the first view is decided, in case it misses the announcement.
-_VIEW_POLL_S = 0.5
 
 #: How often a registry checks that the reconciler exists.
 _RECONCILER_POLL_S = 10.0
-
-
-class RayDiscovery(Discovery):
-    """Finds the first view in Ray's GCS, and the registries by their actor names.
-
-    Clients and gateways follow their cluster from run to run, and find a remote owner's registries while it has one.
-
-    Blocking requests to Ray run in threads, so the role's event loop never blocks.
-    """
-
-    def __init__(self, boot: Boot) -> None:
-        self._plan = Plan.of(boot)
-        self._place = boot.role, boot.index
-        self._is_member = boot.role not in (Role.CLIENT, Role.GATEWAY)
-        #: The id of the run whose registries ``registries`` returned last.
-        self._run_id: str | None = None
-        #: Set when the first view has been announced. ``view`` then reads it without waiting for its next poll.
-        self.view_announced = asyncio.Event()
-
-    @override
-    async def view(self) -> View:
-        while True:
-            try:
-                view = await asyncio.to_thread(gcs.find_valid_view, self._plan)
-            except Exception as error:  # Whatever Ray raises while its GCS is away.
-                logger.warning("cannot ask Ray for the first view (%s); trying again", error)
-                view = None
-            if view is not None:
-                return view
-            with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self.view_announced.wait(), _VIEW_POLL_S)
-            self.view_announced.clear()
-
-    @override
-    async def registries(self) -> dict[int, tuple[Address, int]]:
-        run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
-        if run is None:
-            return {}
-        before = self._plan
-        self._plan = run.plan
-        owner = None if self._is_member or run.ownership is None else run.ownership.remote_owner
-        last = self._run_id
-        self._run_id = (owner or run.plan).run_id
-        if last not in (None, self._run_id) or before.run_id != run.plan.run_id:
-            raise MembersChanged(run.plan.boot(*self._place))
-        if owner is not None:
-            return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in owner.registries}
-        layout = run.layout or Layout.first(self._plan.config)
-        indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
-        reports = await asyncio.gather(*map(self._describe, indices))
-        return {r.member.index: (r.address, r.member.incarnation) for r in reports if r is not None}
-
-    async def _describe(self, index: int) -> MemberReport | None:
-        try:
-            actor = await asyncio.to_thread(
-                ray.get_actor, self._plan.actor_name(Role.REGISTRY, index), namespace=NAMESPACE
-            )
-            encoded = await asyncio.wait_for(actor.describe.remote(), DESCRIBE_TIMEOUT_S)
-        except (ValueError, asyncio.TimeoutError, ray.exceptions.RayError):  # Not created yet, or restarting.
-            return None
-        said = _decode_described(encoded)
-        return said if isinstance(said, MemberReport) else None
-
-
-class Described(NamedTuple):
-    """The answers of members to ``describe``."""
-
-    reports: dict[Key, MemberReport]
-    #: Faults that keep running members from serving.
-    faults: dict[Key, str]
-
-
-def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIMEOUT_S) -> Described:
-    """Ask members through Ray for their reports; leave out those that do not answer in time."""
-    refs = {actor.describe.remote(): member for member, actor in find_members(plan, members).items()}
-    described = Described({}, {})
-    for ref in wait(list(refs), timeout_s):
-        try:
-            said = _decode_described(ray.get(ref))
-        except ray.exceptions.RayTaskError as error:
-            said = str(error.cause)
-        except ray.exceptions.RayError:  # It died while it was asked, or no node can run it.
-            continue
-        if isinstance(said, MemberReport):
-            described.reports[refs[ref]] = said
-        else:
-            described.faults[refs[ref]] = said
-    return described
-
-
-def find_leader(plan: Plan, replicas: Sequence[Key], timeout_s: float) -> dict[Key, MemberReport]:
-    """Ask replicas for their reports until one says that it leads. Return its report by its key, or nothing."""
-    asked = {actor.describe.remote(): member for member, actor in find_members(plan, replicas).items()}
-    until_s = time.monotonic() + timeout_s
-    while asked and (ready := ray.wait(list(asked), timeout=max(0.0, until_s - time.monotonic()))[0]):
-        member = asked.pop(ready[0])
-        with contextlib.suppress(ray.exceptions.RayError):  # It has failed, so it does not lead.
-            said = _decode_described(ray.get(ready[0]))
-            if isinstance(said, MemberReport) and said.is_leader:
-                return {member: said}
-    return {}
 
 
 def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
@@ -561,9 +302,9 @@ def _try_ray() -> None:
     from concoord_ray.ray_private.self_test import find_losses  # noqa: PLC0415  # It would slow every first call.
 
     losses = find_losses(look_for_autoscaler)
-    for loss in [each for each in losses if each not in gcs.find_losses()]:
+    for loss in [each for each in losses if each not in gcs_notes.find_losses()]:
         logger.warning("%s", loss)
-    gcs.set_losses(losses)
+    gcs_notes.set_losses(losses)
 
 
 async def _keep_reconciler(plan: Plan, revive: Revive) -> None:
@@ -699,151 +440,7 @@ class GatewayActor(RoleActor):
 # Starting, finding and stopping the actors.
 
 
-def members_of(plan: Plan) -> list[tuple[Role, int]]:
-    """Return the role and index of every member in the run's recorded layout. Gateways are not included."""
-    return gcs.find_layout(plan).members(plan.config)
-
-
-def find_actor(actor_name: str) -> Any:
-    """Return the handle of an actor, None if there is none."""
-    try:
-        return ray.get_actor(actor_name, namespace=NAMESPACE)
-    except ValueError:
-        return None
-
-
-def find_members(plan: Plan, members: Iterable[_K]) -> dict[_K, Any]:
-    """Return the actors of these members, without those that are not created yet, or gone for good."""
-    return {member: actor for member in members if (actor := find_actor(plan.actor_name(*member))) is not None}
-
-
-class _PlacementGroup(NamedTuple):
-    """A placement group that should exist."""
-
-    name: str
-    node_id: str
-    members: list[tuple[Role, int]]
-
-
-def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
-    """Return the placement groups of a layout, by index.
-
-    Clients need a registry. So while an ordinal has no node, its registry runs on the node of another ordinal.
-    """
-    groups = {}
-    shelter = next(filter(None, layout.nodes.values()), "")
-    for index, node_id in layout.nodes.items():
-        members = [member for member in layout.members(plan.config) if member[1] == index]
-        name = f"{plan.group_name}:members:{index}"
-        if node_id:
-            groups[index] = _PlacementGroup(f"{name}:{node_id}", node_id, members)
-        elif shelter and (Role.REGISTRY, index) in members and index in layout.newest:
-            groups[index] = _PlacementGroup(f"{name}:{shelter}:registry", shelter, [(Role.REGISTRY, index)])
-    return groups
-
-
-def unplaced(plan: Plan, layout: Layout) -> set[int]:
-    """Return the member indices whose placement groups are still waiting for free resources on their nodes."""
-    table: Any = ray.util.placement_group_table
-    pending = {group["name"] for group in table().values() if group["state"] in ("PENDING", "RESCHEDULING")}
-    return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
-
-
-def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] | None:
-    """Start and stop placement groups and actors to match the layout. Return the members that were started.
-
-    Return None, and change nothing, if the layout is no longer the recorded one.
-
-    Safe to interrupt and to repeat. The actors to stop are looked up before the layout is compared with the record. So
-    a slow process never stops an actor that a later layout has started.
-    """
-    groups = _groups_of(plan, layout)
-    prefix = f"{plan.group_name}:members:"
-    running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
-    in_use = {name for name in names_in_use() if name.startswith(prefix)}
-    stale = existing(in_use - {group.name for group in groups.values()})
-    if gcs.find_layout(plan) != layout or not gcs.is_active(plan):
-        return None
-    kept = {member for group in groups.values() if group.name in in_use for member in group.members}
-    _stop(plan, layout, {member: actor for member, actor in running.items() if actor is not None}, kept)
-    for each in stale:
-        ray.util.remove_placement_group(each)
-    missing = {member for group in groups.values() for member in group.members} - (kept & running.keys())
-    placed = {index: _group(*groups[index][:2]) for index in {index for _, index in missing}}
-    # Registries start first, since all others look for them. Replicas are next: they start more slowly than acceptors.
-    started = [member for member in reversed(layout.members(plan.config)) if member in missing]
-    if any(role is Role.REGISTRY for role, _ in kept):  # Then acceptors start first: their old node may go soon.
-        started.reverse()
-    for role, index in started:
-        _create_role(plan, role, index, placed[index], revive if role is Role.REGISTRY else None)
-    return started
-
-
-def running_members(plan: Plan) -> list[tuple[Role, int]]:
-    """Return the acceptors, replicas and registries that have actors."""
-    named = (name.split(":")[-2:] for name in actor_names(plan))
-    return [(Role(role), int(index)) for role, index in named if role in (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)]
-
-
-def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
-    """Kill the actors that are not in ``kept``.
-
-    Actors that the layout no longer names close their connections first. A killed process still answers for a moment,
-    so the leader could otherwise add that member to a view just before the process disappears.
-    """
-    members = layout.members(plan.config)
-    if former := [actor for member, actor in running.items() if member not in members]:
-        wait([actor.leave_for_good.remote() for actor in former], CLOSE_TIMEOUT_S)
-        if plan.config.storage:
-            answering = describe(plan, list(running)).reports
-            for member, actor in running.items():  # One at a time, since they may share a disk.
-                if member in answering and member[0] is not Role.REGISTRY:
-                    wait([actor.retire_data.remote()], CLOSE_TIMEOUT_S)
-    for member, actor in running.items():
-        if member not in kept:
-            ray.kill(actor, no_restart=True)
-
-
-def save_storage(plan: Plan) -> None:
-    """In a run with ``storage=``, stop serving, and wait until every member's disk has all that was acknowledged.
-
-    Members that do not answer are skipped. The acceptors' disks have the acknowledged slots in any case.
-    """
-    members = [member for member in running_members(plan) if member[0] is not Role.REGISTRY]
-    asked = {
-        (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
-        for (role, _), actor in find_members(plan, members).items()
-    }
-    slot = 0
-    answering = []
-    for ref in wait(list(asked), _STOP_SERVING_TIMEOUT_S):
-        with contextlib.suppress(ray.exceptions.RayError):  # It has died.
-            answer = ray.get(ref)
-            (role, actor) = asked[ref]
-            slot = max(slot, answer) if role is Role.REPLICA else slot
-            answering.append(actor)
-    if len(wait([actor.save.remote(slot) for actor in answering], _SAVE_TIMEOUT_S)) < len(answering):
-        logger.warning("%r stops before all replicas have a last snapshot; a restart replays their logs", plan.name)
-
-
-def delete_temp_data(plan: Plan) -> None:
-    """In a run without ``storage=``, tell the acceptors and replicas to stop and delete their data.
-
-    This waits only briefly for members that do not answer.
-    """
-    members = [] if plan.config.storage else sorted(running_members(plan))
-    found = find_members(plan, (member for member in members if member[0] is not Role.REGISTRY)).values()
-    # All stop first: a member that still runs would take the loss of its files for a fault of the disk.
-    wait([actor.stop.remote() for actor in found], DESCRIBE_TIMEOUT_S)
-    wait([actor.delete_temp_data.remote(of_all=True) for actor in found], DESCRIBE_TIMEOUT_S)
-
-
-def wait(refs: list[Any], timeout_s: float) -> list[Any]:
-    """Wait for all of these calls, and return the refs of the calls that ended in time."""
-    return ray.wait(refs, num_returns=len(refs), timeout=timeout_s)[0] if refs else []
-
-
-def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, revive: Revive | None) -> None:
+def create_member(plan: Plan, role: Role, index: int, group: PlacementGroup, revive: Revive | None) -> None:
     """Start a member's actor in a bundle, unless it exists."""
     options = {
         **options_of(plan.actor_name(role, index)),
@@ -852,71 +449,6 @@ def _create_role(plan: Plan, role: Role, index: int, group: PlacementGroup, revi
     actor = actor_class(ReplicaActor if role is Role.REPLICA else RoleActor)
     with without_advice_on_groups():
         actor.options(**options).remote(msgspec.msgpack.encode(plan.boot(role, index)), revive)
-
-
-def announce_view(plan: Plan, members: Sequence[Key]) -> None:
-    """Tell members that the first view is decided. A member that misses the message finds out by polling."""
-    wait([actor.announce_view.remote() for actor in find_members(plan, members).values()], DESCRIBE_TIMEOUT_S)
-
-
-_spared: set[str] = set()
-
-
-def spare(actor_name: str) -> None:
-    """Make this process's calls of ``kill`` skip an actor, so that the actor can stop its own run and survive."""
-    _spared.add(actor_name)
-
-
-def kill(actor_name: str) -> None:
-    """Kill an actor for good, if it exists."""
-    if actor_name in _spared:
-        return
-    with contextlib.suppress(ValueError):  # It is gone.
-        ray.kill(ray.get_actor(actor_name, namespace=NAMESPACE), no_restart=True)
-
-
-def send_log(plan: Plan, member: Key, receiver: str, level: str) -> None:
-    """Have a member copy its recent and future log messages to a ``logs.LogReceiver``. Safe to repeat.
-
-    Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
-    """
-    actor = ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE)
-    ray.get(actor.log_to.remote(receiver, level), timeout=_LOG_TIMEOUT_S)
-
-
-def read_log(plan: Plan, member: Key, after: LogPosition, level: str) -> LogExcerpt:
-    """Return a member's recent log lines of at least ``level`` that follow ``after``. Safe to repeat.
-
-    Raises ``RayError`` if the member does not answer, ValueError if there is no such member.
-    """
-    actor = ray.get_actor(plan.actor_name(*member), namespace=NAMESPACE)
-    excerpt: LogExcerpt = ray.get(actor.read_log.remote(after, level), timeout=_LOG_TIMEOUT_S)
-    return excerpt
-
-
-def snapshot_of(plan: Plan, index: int, applied_slot: int, timeout_s: float) -> bytes:
-    """Return a replica's snapshot that has the effects of every slot below ``applied_slot``.
-
-    Raises ``RayError`` if no snapshot arrives in time, ConfigurationError if there is no such replica.
-    """
-    if (actor := find_actor(plan.actor_name(Role.REPLICA, index))) is None:
-        raise ConfigurationError(f"Replica {index} of the ensemble {plan.name!r} is gone.")
-    data: bytes = ray.get(actor.snapshot.remote(applied_slot), timeout=timeout_s)
-    return data
-
-
-def seed(plan: Plan, size: Size, snapshot: bytes, timeout_s: float) -> None:
-    """Have every replica start from this snapshot, before the first view is decided. Raises ConfigurationError."""
-    snapshot_ref = ray.put(snapshot)
-    names = [plan.actor_name(Role.REPLICA, index) for index in range(size.replicas)]
-    try:
-        ray.get(
-            [ray.get_actor(name, namespace=NAMESPACE).seed.remote(snapshot_ref) for name in names], timeout=timeout_s
-        )
-    except (ValueError, ray.exceptions.RayError) as error:  # A replica is gone, dies, is too slow, or has no room.
-        raise ConfigurationError(
-            f"Not every replica of {plan.name!r} loaded the initial state within {timeout_s:.0f} s: {error}"
-        ) from error
 
 
 def gateway_on(plan: Plan, node_id: str) -> Any:
@@ -939,23 +471,6 @@ def gateway_on(plan: Plan, node_id: str) -> Any:
     }
     boot = plan.boot(Role.GATEWAY, gateway_index(node_id))
     return actor_class(GatewayActor).options(**options).remote(msgspec.msgpack.encode(boot))
-
-
-def gateways_of(plan: Plan) -> list[Key]:
-    """Return the gateways that exist."""
-    prefix = plan.actor_name(Role.GATEWAY, "")
-    return [(Role.GATEWAY, name.removeprefix(prefix)) for name in actor_names(plan) if name.startswith(prefix)]
-
-
-def actor_names(plan: Plan) -> list[str]:
-    """Return the names of all actors of this run of the ensemble, gateways included."""
-    return [actor_name for actor_name in all_names(plan.name) if plan.has_actor(actor_name)]
-
-
-def all_names(name: str) -> list[str]:
-    """Return the actor names of every run of every ensemble with this name."""
-    found = ray.util.list_named_actors(all_namespaces=True)
-    return [a["name"] for a in found if a["namespace"] == NAMESPACE and a["name"].startswith(f"{name}:")]
 
 
 def options_of(name: str) -> dict[str, Any]:

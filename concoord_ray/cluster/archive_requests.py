@@ -12,8 +12,8 @@ from typing import Any
 
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import Successor
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import gcs, member_requests, named_actors
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ArchiveUnavailable, QuorumLost
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.member_directory import ArchiveReport, MemberReport
@@ -30,8 +30,8 @@ def chain_of(plan: Plan) -> Chain:
     return Chain(plan.config.archive, plan.name)
 
 
-def _replicas(plan: Plan) -> list[actors.Key]:
-    return [member for member in actors.running_members(plan) if member[0] is Role.REPLICA]
+def _replicas(plan: Plan) -> list[named_actors.Key]:
+    return [member for member in named_actors.running_members(plan) if member[0] is Role.REPLICA]
 
 
 def best_report(reports: Iterable[MemberReport]) -> ArchiveReport | None:
@@ -44,12 +44,12 @@ def best_report(reports: Iterable[MemberReport]) -> ArchiveReport | None:
 
 def find_report(plan: Plan) -> ArchiveReport | None:
     """Ask the replicas about the archive. Return None if none of them leads."""
-    return best_report(actors.describe(plan, _replicas(plan)).reports.values())
+    return best_report(member_requests.describe(plan, _replicas(plan)).reports.values())
 
 
 def tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
     """Call a method of every replica without waiting for it, and return the number of replicas."""
-    found = actors.find_members(plan, _replicas(plan)).values()
+    found = named_actors.find_members(plan, _replicas(plan)).values()
     for actor in found:
         getattr(actor, method).remote(*arguments)
     return len(found)
@@ -86,7 +86,7 @@ def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
     """
     slot = None
     while gcs.is_running(plan):
-        reports = actors.describe(plan, _replicas(plan)).reports.values()
+        reports = member_requests.describe(plan, _replicas(plan)).reports.values()
         if (report := best_report(reports)) is not None:
             slot = max(each.applied_slot for each in reports) if slot is None else slot
             can_save = report.snapshot_bytes <= most_bytes and not any(each.unsaved for each in reports)

@@ -15,8 +15,8 @@ import logging
 import time
 
 from concoord_ray.client.client_thread import Client
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import discovery, gcs_notes
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Ended
 from concoord_ray.ray_private.cluster import ended_among
@@ -37,10 +37,10 @@ def keep_reporting(plan: Plan) -> None:
         time.sleep(pause_s)
         try:
             began_s = time.monotonic()
-            ended = ended_among(gcs.find_keepers(plan.name))
+            ended = ended_among(gcs_notes.find_keepers(plan.name))
             pause_s = min(max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MOST_PAUSE_S)
             for name in ended if ended and _report(plan, ended) else ():
-                gcs.mark_keeper(plan.name, name, is_keeper=False)
+                gcs_notes.mark_keeper(plan.name, name, is_keeper=False)
         except Exception as error:  # Ray raises various errors while its GCS is away, and there may be no leader.
             logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
 
@@ -48,7 +48,7 @@ def keep_reporting(plan: Plan) -> None:
 def _report(plan: Plan, ended: list[str]) -> bool:
     """Log that these jobs and processes have ended. Return False, and log nothing, if the leader changes meanwhile."""
     boot = plan.boot(Role.CLIENT, 0)
-    with contextlib.closing(Client(boot, actors.RayDiscovery(boot), "the reconciler")) as client:
+    with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "the reconciler")) as client:
         client.start()
         client.wait_until_open(plan.config.quorum_timeout_s)
         leader = client.tracker.leader

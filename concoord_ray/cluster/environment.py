@@ -24,9 +24,10 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.cluster import actors
-from concoord_ray.cluster.gcs import NAMESPACE, Plan, check_own_release, find_current, find_run
+from concoord_ray.cluster import actors, named_actors, ray_nodes
+from concoord_ray.cluster.gcs import check_own_release, find_current, find_run
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
+from concoord_ray.cluster.run_plan import NAMESPACE, Plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.protocol.version_compatibility import RELEASE
@@ -77,13 +78,13 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
             return str(error)
         return "" if found == RELEASE else f"the nodes have release {found}"
 
-    trial = ray.remote(try_import).options(num_cpus=0, resources=actors.on_head()).remote()
+    trial = ray.remote(try_import).options(num_cpus=0, resources=ray_nodes.on_head()).remote()
     return str(ray.get(trial, timeout=timeout_s))
 
 
 def reconciler_of(plan: Plan, until_s: float) -> Any:
     """Return the reconciler's actor, which is started if there is none. Raises ConfigurationError."""
-    while (found := actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
+    while (found := named_actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
         if time.monotonic() > until_s:  # A registry of that release starts it again within seconds.
             check_own_release(plan.name, "Starting the reconciler")
         time.sleep(_LOOK_AGAIN_S)
@@ -92,7 +93,7 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
     if is_inheritable(plan):
         return create_reconciler(plan)
     _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
-    if (found := actors.find_actor(plan.reconciler_name)) is None:
+    if (found := named_actors.find_actor(plan.reconciler_name)) is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call concoord.init({plan.name!r}).")
     return found
 
@@ -118,7 +119,7 @@ def start_gateway(plan: Plan, node_id: str) -> Any:
 
 def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
     """Make sure that the GCS records whether the cluster has an autoscaler. Raises ConfigurationError."""
-    if not actors.look_for_autoscaler():  # This process is not on the head, but the reconciler is.
+    if not ray_nodes.look_for_autoscaler():  # This process is not on the head, but the reconciler is.
         reconciler_of(plan, until_s)
         _ask(plan, "look_for_autoscaler")
 

@@ -1,9 +1,7 @@
 """Store one record for each ensemble name in Ray's GCS: which ensemble has the name, and where its members are.
 
-A **run** is the time from one start of an ensemble to its stop. For example, an ensemble with storage that is shut down
-and started again from its disks has had two runs. Each run has a random ``run_id``, which is in the record and in the
-names of the run's actors. So a slow process that is still starting or stopping an earlier run cannot touch a later one.
-The **current** run of a name is the one in the record.
+A **run** is the time from one start of an ensemble to its stop (``run_plan``). The **current** run of a name is the one
+in the record.
 
 The record is a register with compare-and-set, built on the GCS's put-if-absent. It is a sequence of numbered values,
 and only the last value is valid. A change puts a value under the next number, unless that number is taken, and then
@@ -33,135 +31,29 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import hashlib
-import secrets
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import replace
 
 from concoord_ray.cluster.placement import Layout
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Role, View, ordinal_of
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED, is_older
-from concoord_ray.ray_private.cluster import MonitorMode
 from concoord_ray.ray_private.worker import records
-from concoord_ray.roles.member_directory import Boot, Directory, MemberReport
+from concoord_ray.roles.member_directory import Directory, MemberReport
 
 if TYPE_CHECKING:
     from concoord_ray.archive.ownership import OwnershipRecord
 
-#: Ray's namespace for every actor and record of every ensemble of a cluster.
-NAMESPACE = "concoord"
-_TOKEN_BYTES = 8
-_SECRET_BYTES = 32
 #: Events are kept by kind, so that a thousand expired sessions do not hide an election.
 _EVENTS_PER_KIND = 8
 #: The prefixes of the keys of a name's two records.
 _CURRENT, _BESIDE = "plan", "beside"
-
-
-def new_secret() -> bytes:
-    """Return the secret for a new ensemble, which every process must prove to know when it connects to a member."""
-    return secrets.token_bytes(_SECRET_BYTES)
-
-
-def new_run_id() -> str:
-    """Return a random id for a new run."""
-    return secrets.token_hex(_TOKEN_BYTES)
-
-
-class Rescued(msgspec.Struct, frozen=True):
-    """The location of a directory that may be the only copy of an ensemble's state."""
-
-    host: str
-    path: str
-
-    def __str__(self) -> str:
-        return f"{self.path} on {self.host}"
-
-
-class Plan(msgspec.Struct, frozen=True):
-    """The identity and settings of a run. They are fixed before its first actor starts."""
-
-    name: str
-    ensemble: str
-    secret: bytes
-    config: Config
-    #: Where the run's fencing tokens begin (``protocol.fencing_tokens``). A restart from the disks alone keeps it.
-    generation: int = 0
-    run_id: str = msgspec.field(default_factory=new_run_id)
-    #: The directory with the only copy of the state. Set for a run that a recovery is starting or stopping.
-    rescued: Rescued | None = None
-    #: The ids of earlier ensembles that a recovery has replaced by this one. Their data may still be on the disks.
-    replaced: tuple[str, ...] = ()
-    #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
-    #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
-    data_name: str = msgspec.field(default="", name="history")
-    #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
-    first_run_id: str = ""
-    #: Whether the ensemble has begun without a state, and not by a recovery or from an archive.
-    is_first: bool = True
-
-    def __post_init__(self) -> None:
-        force_setattr(self, "first_run_id", self.first_run_id or self.run_id)
-
-    def __repr__(self) -> str:
-        return f"<plan of run {self.run_id} of {self.name!r} ({self.ensemble})>"  # Without the secret.
-
-    @classmethod
-    def of(cls, boot: Boot) -> Plan:
-        """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
-        return cls(**{name: getattr(boot, name) for name in _IN_BOOT})
-
-    def boot(self, role: Role, index: int) -> Boot:
-        """Return the arguments with which a member's process is started."""
-        return Boot(role=role, index=index, namespace=NAMESPACE, **{name: getattr(self, name) for name in _IN_BOOT})
-
-    @property
-    def clients_id(self) -> str:
-        """An id that runs share if their clients go on from one to the next with the same secret and gateways."""
-        return hashlib.blake2b(self.first_run_id.encode(), key=self.secret, digest_size=_TOKEN_BYTES).hexdigest()
-
-    def shares_clients(self, other: Plan) -> bool:
-        """Return whether clients go on from this run to the other, with their sessions."""
-        return (self.first_run_id, self.ensemble) == (other.first_run_id, other.ensemble)
-
-    def actor_name(self, role: Role, index: int | str) -> str:
-        """Return the name of a member's or a gateway's actor in Ray."""
-        return f"{self.name}:{self.ensemble}:{self.clients_id if role is Role.GATEWAY else self.run_id}:{role}:{index}"
-
-    @property
-    def reconciler_name(self) -> str:
-        """The name of the reconciler's actor in Ray."""
-        return self.actor_name(Role.CLIENT, "reconciler")
-
-    @property
-    def controller_name(self) -> str:
-        """The name of the archive's controller in Ray. That actor outlives each run of its cluster."""
-        return f"{self.name}:{self.first_run_id}:controller"
-
-    @property
-    def group_name(self) -> str:
-        """The prefix of the names of the run's placement groups."""
-        return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
-
-    def has_actor(self, actor_name: str) -> bool:
-        """Return whether an actor name belongs to this run, which may share its gateways and controller."""
-        prefix = f"{self.name}:{self.ensemble}:"
-        is_gateway = actor_name.startswith(prefix) and f":{Role.GATEWAY}:" in actor_name  # Also of an earlier secret.
-        return is_gateway or actor_name.startswith(f"{prefix}{self.run_id}:") or actor_name == self.controller_name
-
-    def has_group(self, group_name: str) -> bool:
-        """Return whether the name of a placement group belongs to this run."""
-        return f"{group_name}:".startswith(f"{self.group_name}:")
-
-
-#: The fields of a ``Plan`` that every process of the run gets.
-_IN_BOOT = set(Plan.__struct_fields__).intersection(Boot.__struct_fields__)
 
 
 class Phase(str, enum.Enum):
@@ -562,6 +454,11 @@ def find_layout(plan: Plan) -> Layout:
     return Layout.first(plan.config) if run is None or run.layout is None else run.layout
 
 
+def members_of(plan: Plan) -> list[tuple[Role, int]]:
+    """Return the role and index of every member in the run's recorded layout. Gateways are not included."""
+    return find_layout(plan).members(plan.config)
+
+
 def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
     """Replace the layout if it is still ``old``; return whether it is ``new`` now."""
 
@@ -570,82 +467,6 @@ def change_layout(plan: Plan, old: Layout, new: Layout) -> bool:
 
     run = _update(plan, change)
     return run is not None and run.layout == new
-
-
-def drained_nodes() -> set[str]:
-    """Return the ids of the nodes marked by ``concoord drain``. The members of all ensembles must leave these nodes."""
-    return {key.removeprefix("drain:") for key in records().keys("drain:")}
-
-
-def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
-    """Add a node to ``drained_nodes``, or remove it. ``patience_s`` is how long the drain may wait for holders."""
-    _put_or_delete(f"drain:{node_id}", str(patience_s).encode() if is_drained else None)
-
-
-def drain_patience_s(node_id: str) -> float:
-    """Return how long the drain of a node may wait for holders; 0 if ``concoord drain`` has not marked it."""
-    return float(records().get(f"drain:{node_id}") or 0)
-
-
-def find_monitor_mode(head_id: str) -> MonitorMode | None:
-    """Return the mode of Ray's monitor on this head node, None if no process there has recorded it yet."""
-    found = records().get(f"monitor:{head_id}")
-    return None if found is None else MonitorMode(found.decode())
-
-
-def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
-    """Record the mode of Ray's monitor for processes on other nodes. It never changes while the head node lives."""
-    records().put(f"monitor:{head_id}", mode.value.encode(), overwrite=False)
-
-
-def find_losses() -> list[str]:
-    """Return what fails with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
-    return msgspec.msgpack.decode(records().get("losses") or msgspec.msgpack.encode([]), type=list[str])
-
-
-def set_losses(losses: list[str]) -> None:
-    """Record the result of ``ray_private.self_test``."""
-    records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
-
-
-class Spread(NamedTuple):
-    """The ensembles over which a family was spread."""
-
-    ensembles: list[str]
-    #: Those of them that keep their state while they are stopped.
-    durable: list[str]
-
-
-def find_spreads(family: str) -> list[Spread]:
-    """Return a ``Spread`` for each family with this name that may still exist."""
-    prefix = f"family:{family!r}:"
-    return [msgspec.json.decode(key.removeprefix(prefix), type=Spread) for key in records().keys(prefix)]
-
-
-def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
-    """Add a ``Spread`` to ``find_spreads``, or remove it."""
-    _put_or_delete(f"family:{family!r}:{msgspec.json.encode(spread).decode()}", b"1" if is_spread else None)
-
-
-def find_keepers(name: str) -> list[str]:
-    """Return the jobs and processes whose end the ensemble with this name has yet to be told (``ended_jobs``)."""
-    return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
-
-
-def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
-    """Add a job or a process to ``find_keepers``, or remove it."""
-    _put_or_delete(f"keeper:{name}:{keeper}", b"1" if is_keeper else None)
-
-
-def find_job_default(job_id: str) -> str | None:
-    """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
-    found = records().get(f"default:{job_id}")
-    return None if found is None else found.decode()
-
-
-def set_job_default(job_id: str, name: str) -> None:
-    """Record the name of a job's default ensemble. An empty name clears the default."""
-    records().put(f"default:{job_id}", name.encode(), overwrite=True)
 
 
 def add_events(plan: Plan, events: list[LoggedEvent]) -> None:
@@ -720,13 +541,6 @@ def find_plans() -> list[Plan]:
         with contextlib.suppress(OtherVersion):
             found.append(find_plan(name))
     return [plan for plan in found if plan is not None]
-
-
-def _put_or_delete(key: str, value: bytes | None) -> None:
-    if value is None:
-        records().delete(key)
-    else:
-        records().put(key, value, overwrite=True)
 
 
 def _numbers(name: str, prefix: str) -> list[int]:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import ray
 
 from concoord_ray.archive.chain import time_text
-from concoord_ray.cluster import actors
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import gcs, member_requests, named_actors
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListMissingCode, Resume
@@ -74,7 +74,7 @@ def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress
 
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replayed``.
     """
-    index = min(index for role, index in actors.members_of(plan) if role is Role.REPLICA) if saved.values else 0
+    index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA) if saved.values else 0
     machine = unloaded(SavedState.of(replayed(plan, index, saved, until_s, progress)) if saved.values else saved)
     for each in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, each)
@@ -134,7 +134,7 @@ def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress
 
     Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
     """
-    actor = actors.find_actor(plan.actor_name(Role.REPLICA, index))
+    actor = named_actors.find_actor(plan.actor_name(Role.REPLICA, index))
     total = len(saved.values)
     text = f"Replica {index} of {plan.name!r} has not replayed the {total} slots of the saved log"
     if actor is None:
@@ -142,10 +142,10 @@ def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress
     key = secrets.token_hex(8)
     result = actor.replay.remote(key, saved, max(1.0, until_s - time.monotonic()))
     try:
-        while not actors.wait([result], _LOOK_AGAIN_S):
+        while not member_requests.wait_for_all([result], _LOOK_AGAIN_S):
             if time.monotonic() > until_s:
                 raise CallTimeout(f"{text} in time. Try again with a larger timeout_s.")
-            for count in actors.wait([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
+            for count in member_requests.wait_for_all([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
                 progress("Replaying the log", ray.get(count), total)
         snapshot: bytes = ray.get(result)
     except ray.exceptions.RayError as error:

@@ -14,11 +14,22 @@ from typing import Any
 
 import ray
 
-from concoord_ray.cluster import actors, archive_requests, environment, gcs, placement
-from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster import (
+    apply_layout,
+    archive_requests,
+    environment,
+    gcs,
+    member_requests,
+    named_actors,
+    placement,
+    placement_groups,
+    ray_nodes,
+)
+from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, restored, unobserved
 from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.reconciler import create_reconciler
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import (
     ConfigurationError,
@@ -46,13 +57,13 @@ Claimer = Callable[[Restored | None, Iterable[MemberReport]], None]
 def missing_nodes(config: Config, size: Size) -> int:
     """Return how many more nodes the cluster needs for an ensemble of this size."""
     needed = max(*size, config.registries) if config.placement == "STRICT_SPREAD" else 1
-    return max(0, needed - len(placement.usable_nodes(actors.find_nodes(), config)))
+    return max(0, needed - len(placement.usable_nodes(ray_nodes.find_nodes(), config)))
 
 
 def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
     """Wait until the cluster has nodes for this size, and ask its autoscaler for them. Raises ConfigurationError."""
     if count := missing_nodes(config, size):
-        request = actors.request_nodes(config, count, actors.alive_nodes())
+        request = placement_groups.request_nodes(config, count, ray_nodes.alive_nodes())
         try:
             while missing_nodes(config, size):
                 if time.monotonic() > until_s:
@@ -68,13 +79,13 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     A member gets a new node if it has no live node, or if it waits for resources on one of the ``full`` nodes.
     """
     old = gcs.find_layout(plan)
-    nodes = actors.find_nodes(full)
-    waiting = {index for index in actors.unplaced(plan, old) if old.nodes[index] in full} if full else set()
+    nodes = ray_nodes.find_nodes(full)
+    waiting = {index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full} if full else set()
     lost = {index for index, node in old.nodes.items() if node not in nodes}
     gcs.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
     layout = gcs.find_layout(plan)
     if environment.is_inheritable(plan):
-        actors.realize(plan, layout, create_reconciler)
+        apply_layout.realize(plan, layout, create_reconciler)
     else:
         environment.reconciler_of(plan, until_s)
     return layout
@@ -143,17 +154,17 @@ def _build(
     environment.learn_about_autoscaler(plan, until_s)
     reports = _first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
     size = gcs.find_layout(plan).size
-    members = actors.members_of(plan)
+    members = gcs.members_of(plan)
     state = None if saved is None else restored(plan, saved, until_s, progress)
     view = gcs.find_view(plan)
     first_slot = 0 if state is None else state.next_slot
     if view is None:
         if state is not None:
-            actors.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
+            member_requests.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
         claim(state, reports.values())
         acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
         view = gcs.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
-        actors.announce_view(plan, members)
+        member_requests.announce_view(plan, members)
     if state is not None and view.first_slot != first_slot:
         raise ConfigurationError(
             f"The ensemble {plan.name!r} was started by another process, at slot {view.first_slot}, not {first_slot}. "
@@ -197,33 +208,33 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     if not gcs.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its controller.
         sweep(plan.name)
         return
-    actors.kill(plan.controller_name)
-    actors.kill(plan.reconciler_name)
+    named_actors.kill(plan.controller_name)
+    named_actors.kill(plan.reconciler_name)
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:
         archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
     if plan.config.storage and following is None:
-        actors.save_storage(plan)
-    actors.delete_temp_data(plan)
-    names = {plan.actor_name(*gateway) for gateway in actors.gateways_of(plan)}
-    for actor_name in sorted(actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
+        member_requests.save_storage(plan)
+    member_requests.delete_temp_data(plan)
+    names = {plan.actor_name(*gateway) for gateway in named_actors.gateways_of(plan)}
+    for actor_name in sorted(named_actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
         if actor_name not in names:
-            actors.kill(actor_name)
-    for group in actors.all_groups_of(plan):
+            named_actors.kill(actor_name)
+    for group in placement_groups.all_groups_of(plan):
         ray.util.remove_placement_group(group)
-    actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
-    for actor_name in actors.actor_names(plan):
-        actors.kill(actor_name)
+    member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    for actor_name in named_actors.actor_names(plan):
+        named_actors.kill(actor_name)
     gcs.erase(plan, following)
     sweep(plan.name)
 
 
 def remove_succeeded(old: Plan, new: Plan) -> None:
     """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
-    actors.kill(old.reconciler_name)
+    named_actors.kill(old.reconciler_name)
     gateways = [] if old.shares_clients(new) else _announce_shutdown(old, new)
-    actors.delete_temp_data(old)
-    actors.wait([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    member_requests.delete_temp_data(old)
+    member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
     sweep(old.name)
 
 
@@ -236,8 +247,8 @@ def sweep(name: str) -> None:
     either again. Actors and placement groups are listed before the records are read. So anything listed that does not
     belong to these two belongs to an ended run.
     """
-    found = actors.all_names(name)
-    groups = actors.group_names(name)
+    found = named_actors.all_names(name)
+    groups = placement_groups.group_names(name)
     beside = gcs.find_beside(name)
     current = gcs.find_plan(name)
     kept = [] if current is None else [current]
@@ -247,8 +258,8 @@ def sweep(name: str) -> None:
         gcs.replace_beside(name, beside, None)
     for actor_name in found:
         if not any(plan.has_actor(actor_name) for plan in kept):
-            actors.kill(actor_name)
-    for group in actors.existing(g for g in groups if not any(plan.has_group(g) for plan in kept)):
+            named_actors.kill(actor_name)
+    for group in placement_groups.find_groups(g for g in groups if not any(plan.has_group(g) for plan in kept)):
         ray.util.remove_placement_group(group)
 
 
@@ -257,10 +268,12 @@ def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
 
     Gateways of lost nodes are not waited for.
     """
-    nodes = actors.alive_nodes()
-    gateways = actors.find_members(plan, (each for each in actors.gateways_of(plan) if each[1] in nodes)).values()
+    nodes = ray_nodes.alive_nodes()
+    gateways = named_actors.find_members(
+        plan, (each for each in named_actors.gateways_of(plan) if each[1] in nodes)
+    ).values()
     leaving = {each.leave.remote("" if following is None else following.ensemble): each for each in gateways}
-    return [leaving[ref] for ref in actors.wait(list(leaving), _LEAVE_TIMEOUT_S)]
+    return [leaving[ref] for ref in member_requests.wait_for_all(list(leaving), _LEAVE_TIMEOUT_S)]
 
 
 def _unplaced(name: str, config: Config) -> ConfigurationError:
@@ -270,7 +283,7 @@ def _unplaced(name: str, config: Config) -> ConfigurationError:
         why = "no node has memory left for them, by Ray's accounting. 'ray status' shows the usage."
     conditions = [f"match label_selector={config.label_selector}"] if config.label_selector else []
     conditions += [f"have the label {config.failure_domain!r} (failure_domain)"] if config.failure_domain else []
-    nodes = actors.find_nodes().values()
+    nodes = ray_nodes.find_nodes().values()
     conditions += ["not be drained"] if any(node.is_draining for node in nodes) else []
     if conditions:
         fitting = sum(node.fits(config) for node in nodes)
@@ -282,7 +295,7 @@ def _unplaced(name: str, config: Config) -> ConfigurationError:
     )
 
 
-def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]:
+def _first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberReport]:
     """Start the members, retrying those that fail to start, and return the first report of each member.
 
     An ensemble that has a view starts without members that have no node, or a broken disk; these join later. If
@@ -294,7 +307,7 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
         layout = start_members(plan, full, until_s)
         is_new = gcs.find_view(plan) is None
         members = [member for member in layout.members(plan.config) if is_new or layout.nodes[member[1]]]
-        reports, faults = actors.describe(plan, members)
+        reports, faults = member_requests.describe(plan, members)
         missing = [key for key in members if key not in reports]
         if not missing:
             return reports
@@ -309,10 +322,10 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
             logger.warning("%r starts without %s", plan.name, text)
             return reports
         if time.monotonic() > patient_until_s:
-            full.update(layout.nodes[index] for index in actors.unplaced(plan, layout))
+            full.update(layout.nodes[index] for index in apply_layout.find_unplaced(plan, layout))
             patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
         if time.monotonic() > until_s:
-            if actors.unplaced(plan, layout) or not all(layout.nodes.values()):
+            if apply_layout.find_unplaced(plan, layout) or not all(layout.nodes.values()):
                 raise _unplaced(plan.name, plan.config)
             raise ConfigurationError(
                 f"{names} of the ensemble {plan.name!r} did not start in time. Ray's log of the actors (ray logs "
@@ -321,7 +334,7 @@ def _first_reports(plan: Plan, until_s: float) -> dict[actors.Key, MemberReport]
         time.sleep(_LOOK_AGAIN_S)
 
 
-def check_disks(plan: Plan, members: Sequence[actors.Key], faults: Mapping[actors.Key, str]) -> None:
+def check_disks(plan: Plan, members: Sequence[named_actors.Key], faults: Mapping[named_actors.Key, str]) -> None:
     """Raise ConfigurationError if the members without ``faults`` include no replica, or no majority of acceptors."""
     sound = Counter(member[0] for member in members if member not in faults)
     faulty = Counter(member[0] for member in members if member in faults)
@@ -329,7 +342,7 @@ def check_disks(plan: Plan, members: Sequence[actors.Key], faults: Mapping[actor
         raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {_with_reasons(faults)}")
 
 
-def _with_reasons(faults: Mapping[actors.Key, str]) -> str:
+def _with_reasons(faults: Mapping[named_actors.Key, str]) -> str:
     """Return a text that lists the members and then their faults. A disk fault that members share is listed once."""
     alike: dict[str, str] = {}
     for (role, index), fault in faults.items():
@@ -341,6 +354,6 @@ def is_cluster_ending(config: Config) -> bool:
     """Return whether a run with these settings has to release its archive now, because its cluster is about to end."""
     if not config.archive:
         return False
-    nodes = actors.find_nodes()
+    nodes = ray_nodes.find_nodes()
     is_head_going = any(nodes[each].is_head for each in draining_nodes() & nodes.keys())
     return placement.is_last_drain(nodes, config) or (is_head_going and is_gcs_in_memory())

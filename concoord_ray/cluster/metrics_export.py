@@ -18,7 +18,8 @@ from typing_extensions import override
 
 from concoord_ray.allocator import Trimmer
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import LoggedEvent, Plan, Starved
+from concoord_ray.cluster.gcs import LoggedEvent, Starved
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.roles.limit_warnings import life_used
 from concoord_ray.roles.member_directory import Boot, MemberReport
 from concoord_ray.roles.metric_definitions import CERTIFICATE_LIFE, LIMIT_USED, Meter, Metric, event_logger

@@ -197,7 +197,7 @@ class Observed:
     #: The indices at which at least one member has not answered for a long time.
     failing: Collection[int] = ()
     #: The members that must return to their data before a leader can be elected: a map from member index to the node
-    #: that has the data (see ``restart.find_homes``).
+    #: that has the data (see ``return_to_data.find_homes``).
     homes: Mapping[int, str] = field(default_factory=dict)
 
     @cached_property

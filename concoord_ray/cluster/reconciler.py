@@ -27,13 +27,25 @@ import msgspec
 import ray
 
 from concoord_ray.client.client_thread import Client
-from concoord_ray.cluster import actors, gcs, placement
+from concoord_ray.cluster import (
+    actors,
+    apply_layout,
+    discovery,
+    gcs,
+    member_requests,
+    named_actors,
+    placement,
+    placement_groups,
+    ray_nodes,
+    run_plan,
+)
 from concoord_ray.cluster.directory_watch import DirectoryWatch
 from concoord_ray.cluster.ended_jobs import keep_reporting
-from concoord_ray.cluster.gcs import Phase, Plan
+from concoord_ray.cluster.gcs import Phase
 from concoord_ray.cluster.metrics_export import EventRecorder, Exporter
 from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
-from concoord_ray.cluster.start_from_disks import find_homes
+from concoord_ray.cluster.return_to_data import find_homes
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.logs import ProcessLog
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
@@ -122,7 +134,7 @@ class Reconciler:
         while True:
             try:
                 if not has_looked:  # This may be a new head node.
-                    actors.look_for_autoscaler()
+                    ray_nodes.look_for_autoscaler()
                     has_looked = True
                 self._round()
                 told = ""
@@ -138,7 +150,7 @@ class Reconciler:
         plan = self._plan
         run = gcs.find_run(plan)
         if run is None or run.phase is Phase.ENDING:
-            actors.kill(plan.reconciler_name)
+            named_actors.kill(plan.reconciler_name)
             return
         if not run.has_members:  # It has no members. This actor only creates its gateways.
             return
@@ -159,7 +171,7 @@ class Reconciler:
                 logger.warning("%r: starting %s %d again: Ray has given it up", plan.name, role, index)
 
     def _realize(self, layout: Layout) -> list[tuple[Role, int]] | None:
-        started = actors.realize(self._plan, layout, create_reconciler)
+        started = apply_layout.realize(self._plan, layout, create_reconciler)
         if started is not None:
             self._realized = layout
             self._realized_at_s = time.monotonic()
@@ -172,7 +184,7 @@ class Reconciler:
         now_s = time.monotonic()
         if len(reports) < len(layout.members(self._plan.config)) or now_s < self._busy_until_s:
             return None
-        seen = Observed(self._plan.config, layout, actors.find_nodes(self._failures.avoided(now_s)), reports)
+        seen = Observed(self._plan.config, layout, ray_nodes.find_nodes(self._failures.avoided(now_s)), reports)
         if seen.leader is None or placement.next_step(seen) is not None:
             return None
         self._failures.update(set(), now_s)
@@ -182,14 +194,14 @@ class Reconciler:
     def _observe(self, layout: Layout) -> Observed:
         plan = self._plan
         members = layout.members(plan.config)
-        reports = actors.describe(plan, members).reports
+        reports = member_requests.describe(plan, members).reports
         now_s = time.monotonic()
         has_leader = any(report.is_leader for report in reports.values())
         silent = {
             (index, layout.nodes[index]) for role, index in members if has_leader and (role, index) not in reports
         }
         failing = self._failures.update(silent, now_s)
-        seen = Observed(plan.config, layout, actors.find_nodes(self._failures.avoided(now_s)), reports, failing)
+        seen = Observed(plan.config, layout, ray_nodes.find_nodes(self._failures.avoided(now_s)), reports, failing)
         if has_leader:
             self._scan_at_s = now_s + _SCAN_AFTER_S
         elif plan.config.storage and now_s > self._scan_at_s:
@@ -204,7 +216,7 @@ class Reconciler:
             if gcs.change_layout(plan, layout, step.layout):
                 log_event(EventKind.MOVE, plan.name, step.text)
         elif isinstance(step, HandOver):
-            leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=gcs.NAMESPACE)
+            leader = ray.get_actor(plan.actor_name(Role.REPLICA, step.leader), namespace=run_plan.NAMESPACE)
             if not ray.get(leader.hand_over.remote(step.to), timeout=_CALL_TIMEOUT_S):
                 return
             log_event(EventKind.MOVE, plan.name, f"replica {step.leader} hands its leadership to replica {step.to}")
@@ -215,7 +227,7 @@ class Reconciler:
 
     def _log_size(self, request: PendingResize, layout: Layout) -> None:
         boot = self._plan.boot(Role.CLIENT, 0)
-        client = Client(boot, actors.RayDiscovery(boot), "the reconciler", lambda: True)
+        client = Client(boot, discovery.RayDiscovery(boot), "the reconciler", lambda: True)
         client.start()
         try:
             slot, *size = client.call(Resize(request.acceptors, request.replicas), timeout_s=_CALL_TIMEOUT_S)
@@ -229,10 +241,10 @@ class Reconciler:
         count = len(placement.stranded(seen))
         name = f"{self._plan.group_name}:request"
         if count != self._requested:
-            for group in actors.existing([name]):
+            for group in placement_groups.find_groups([name]):
                 ray.util.remove_placement_group(group)
             if count:
-                actors.request_nodes(
+                placement_groups.request_nodes(
                     seen.config, count if seen.config.placement == "STRICT_SPREAD" else 1, seen.nodes, name
                 )
             self._requested = count
@@ -256,7 +268,7 @@ class ReconcilerActor:
 
     def look_for_autoscaler(self) -> None:
         """Record whether the cluster has an autoscaler, for a process that is not on the head."""
-        actors.look_for_autoscaler()
+        ray_nodes.look_for_autoscaler()
 
     def create(self, create: Callable[..., Any], *arguments: Any) -> Any:
         """Return ``create(plan, *arguments)``. The actors that this starts have the members' environment."""
@@ -269,7 +281,7 @@ class ReconcilerActor:
 
 def create_reconciler(plan: Plan) -> Any:
     """Return the reconciler's actor; start it, in this process's environment, if there is none."""
-    return actors.find_actor(plan.reconciler_name) or create_on_head(plan, ReconcilerActor, plan.reconciler_name)
+    return named_actors.find_actor(plan.reconciler_name) or create_on_head(plan, ReconcilerActor, plan.reconciler_name)
 
 
 def create_on_head(plan: Plan, cls: type, name: str) -> Any:
@@ -277,7 +289,7 @@ def create_on_head(plan: Plan, cls: type, name: str) -> Any:
 
     It runs on the head node, which is never scaled down, and without which Ray could place nothing anyway.
     """
-    options = {**actors.options_of(name), "memory": None, "resources": actors.on_head(), "max_task_retries": -1}
+    options = {**actors.options_of(name), "memory": None, "resources": ray_nodes.on_head(), "max_task_retries": -1}
     return actors.actor_class(cls).options(**options).remote(msgspec.msgpack.encode(plan.boot(Role.CLIENT, 0)))
 
 

@@ -12,8 +12,8 @@ from concoord_ray.archive.chain import time_text
 from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.archive_requests import chain_of, tell_replicas
-from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.initial_snapshot import Restored
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import is_member

@@ -44,8 +44,8 @@ from concoord_ray.archive.ownership import (
     next_step,
 )
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import actors, archive_requests, environment, gcs, members
-from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster import archive_requests, environment, gcs, members, named_actors, run_plan
+from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.initial_snapshot import (
     OnProgress,
     Restored,
@@ -56,8 +56,9 @@ from concoord_ray.cluster.initial_snapshot import (
 )
 from concoord_ray.cluster.metrics_export import EventRecorder
 from concoord_ray.cluster.reconciler import create_on_head
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import for_restart
-from concoord_ray.cluster.start_from_disks import find_replaced
+from concoord_ray.cluster.state_on_disks import find_replaced
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.handover import claiming
@@ -101,7 +102,7 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
 
     Raises ConfigurationError if no run may begin by ``until_s``.
     """
-    record = OwnershipRecord(gcs.new_run_id(), desired)
+    record = OwnershipRecord(run_plan.new_run_id(), desired)
     observer = Observer(name, config)
     while found := _await_begin(record, observer, until_s, lambda: gcs.find_plan(name) is None):
         step, seen = found
@@ -239,7 +240,7 @@ def _plan_of(
         )
     if step.secret is not Secret.KEPT:
         is_asked = step.secret is Secret.ASKED
-        secret = _join(chain, config.archive, last, step) if last and is_asked else gcs.new_secret()
+        secret = _join(chain, config.archive, last, step) if last and is_asked else run_plan.new_secret()
     if not secret:
         return None
     if config.archive_retention_s < step.least_retention_s:
@@ -248,7 +249,7 @@ def _plan_of(
         config = replace(config, archive_retention_s=step.least_retention_s)
     new_id = uuid.uuid4().hex
     ensemble = step.ensemble or (new_id if last is None else recovered_id(last.owner.ensemble, new_id))
-    run_id = gcs.new_run_id()
+    run_id = run_plan.new_run_id()
     data_name = f"{ensemble}.{run_id}" if step.ensemble else ""
     identity = name, ensemble, secret, config, _generation(step), run_id
     return Plan(*identity, None, replaced, data_name, cluster, is_first=step.source is Source.NOTHING)
@@ -533,7 +534,7 @@ class ControllerActor:
         plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
         self._log = ProcessLog(f"controller of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
         EventRecorder(plan).start()
-        actors.spare(plan.controller_name)
+        named_actors.spare(plan.controller_name)
         self._controller = Controller(plan)
         own = ray.get_runtime_context().current_actor
         threading.Thread(target=self._run, args=(own,), name="concoord-controller", daemon=True).start()
@@ -549,7 +550,7 @@ class ControllerActor:
 
 def wake_controller(plan: Plan) -> None:
     """Have the controller take its next step now. If there is none, start it in the members' environment."""
-    found = actors.find_actor(plan.controller_name)
+    found = named_actors.find_actor(plan.controller_name)
     (found or environment.with_members_environment(plan, create_controller)).wake.remote()
 
 

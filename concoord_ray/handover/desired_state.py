@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from concoord_ray.archive import ownership
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, Reason, Source
 from concoord_ray.client_on_ray.ensemble_connection import detach
-from concoord_ray.cluster import actors, archive_requests, gcs, members
-from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster import archive_requests, gcs, members, named_actors
+from concoord_ray.cluster.gcs import Phase, Run
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 from concoord_ray.handover import controller
 from concoord_ray.handover.observer import Observation, Observer, find_ready_guest, is_guest_starting
@@ -47,7 +48,7 @@ def _requesting(plan: Plan, desired: DesiredState | None) -> Iterator[None]:
 
 
 def _has_controller(plan: Plan) -> bool:
-    return actors.find_actor(plan.controller_name) is not None
+    return named_actors.find_actor(plan.controller_name) is not None
 
 
 def _is_unattended(run: Run) -> bool:

@@ -20,8 +20,8 @@ import ray
 
 from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.client_on_ray.ensemble_connection import connections, detach
-from concoord_ray.cluster import actors, archive_requests, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import archive_requests, gcs, ray_nodes, run_plan
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConcoordError
 from concoord_ray.handover.desired_state import stop
@@ -64,7 +64,7 @@ def leave() -> None:
     _left_id = worker_id()
     context = ray.get_runtime_context()
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
-    is_observer = context.namespace == gcs.NAMESPACE
+    is_observer = context.namespace == run_plan.NAMESPACE
     attached = [each for each in connections() if each.plan.config.archive and each.is_usable()]
     for each in () if is_observer else attached:  # This needs no Ray, which the same signal may be ending.
         with _logged(f"ends before the archive of {each.plan.name!r} has its calls"):
@@ -74,7 +74,7 @@ def leave() -> None:
     if not (is_own or attached or _watched_id == worker_id() or _is_in_environment()):
         return
     with _logged("cannot find the cluster's archives, which may lack the last calls"):
-        is_last = is_own and len(actors.alive_nodes()) == 1
+        is_last = is_own and len(ray_nodes.alive_nodes()) == 1
         for plan in gcs.find_plans() if is_last or not is_observer else ():
             with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
                 if plan.config.archive:

@@ -13,9 +13,10 @@ from concoord_ray.archive.manifest import Manifest, Successor
 from concoord_ray.archive.ownership import DesiredState, Facts, Reason, Writing
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.client_on_ray.ensemble_connection import cluster_label, connection_to
-from concoord_ray.cluster import archive_requests, gcs
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster import archive_requests, gcs_notes
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.members import await_nodes, is_cluster_ending, missing_nodes
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.start_from_disks import find_data
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
@@ -241,7 +242,7 @@ class Observation(Facts):
     @override
     def delays_drain(self) -> bool:
         """Only ``concoord drain`` sets a timeout, so a drain by Ray itself is never delayed."""
-        patience_s = min(map(gcs.drain_patience_s, draining_nodes() | gcs.drained_nodes()), default=0.0)
+        patience_s = min(map(gcs_notes.drain_patience_s, draining_nodes() | gcs_notes.drained_nodes()), default=0.0)
         return time.monotonic() - (self._observer.drained_since_s or 0.0) < patience_s and self._may_hold("")
 
     @property

@@ -11,7 +11,7 @@ from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.api.sessions import kill_session
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import actors
+from concoord_ray.cluster import named_actors
 from concoord_ray.errors import CallTimeout
 from concoord_ray.paxos.messages import Role
 
@@ -57,7 +57,7 @@ class Faults:
             return not any(each.alive and (each.node_id, each.pid) == (member.node_id, member.pid) for each in members)
 
         name = connection_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
-        ray.kill(actors.find_actor(name), no_restart=False)
+        ray.kill(named_actors.find_actor(name), no_restart=False)
         self._wait_until(is_dead)
         return member
 

@@ -24,7 +24,7 @@ from concoord_ray.api.sessions import kill_session
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, standing_in
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.errors import CallTimeout, ConfigurationError
 from concoord_ray.executor.sandbox import SANDBOX

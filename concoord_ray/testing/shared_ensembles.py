@@ -14,7 +14,7 @@ import ray
 from concoord_ray.api import ensemble, import_time_handles
 from concoord_ray.client.pagination import list_all
 from concoord_ray.client_on_ray.ensemble_connection import connection_to, detach
-from concoord_ray.cluster import gcs, settings
+from concoord_ray.cluster import gcs_notes, settings
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.commands import Delete, ListObjects
@@ -73,7 +73,7 @@ class SharedEnsembles:
                 self._size = 0
                 self._module_objects.close()
                 if ray.is_initialized():
-                    gcs.set_job_default(ray.get_runtime_context().get_job_id(), "")
+                    gcs_notes.set_job_default(ray.get_runtime_context().get_job_id(), "")
 
     def _start_empty(self) -> ensemble.Ensemble:
         name = f"{self._prefix}-{self._size}"
@@ -84,7 +84,7 @@ class SharedEnsembles:
         for object_id, _ in list_all(partial(client.call, readonly=True), ListObjects(unnamed=True)):
             with contextlib.suppress(NoSuchObject):  # It was deleted together with the object that stored it.
                 client.call(Delete(object_id))
-        gcs.set_job_default(ray.get_runtime_context().get_job_id(), name)
+        gcs_notes.set_job_default(ray.get_runtime_context().get_job_id(), name)
         self._module_objects.enter_context(import_time_handles.created_again(in_every_ensemble=False))
         return started
 

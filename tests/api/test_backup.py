@@ -11,7 +11,7 @@ import ray
 
 from concoord_ray.api import backups
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster import gcs, member_requests
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
 from concoord_ray.state_machine.state_machine import StateMachine
 
@@ -34,7 +34,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     monkeypatch.setattr(backups, "connection_to", lambda _: connection)
     monkeypatch.setattr(backups, "current_run", lambda _: connection)
     monkeypatch.setattr(gcs, "check_is_owner", lambda *_: None)
-    monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
+    monkeypatch.setattr(member_requests, "snapshot_of", snapshot_of)
     return caught
 
 
@@ -97,7 +97,7 @@ def test_backup_asks_the_next_replica_if_one_is_silent_and_the_leader_last(
 ) -> None:
     replicas = (replica(0, 20, is_leader=True), replica(1, 18), replica(2, 19))
     monkeypatch.setattr(backups, "status", lambda _: EnsembleStatus("here", "e", 0, replicas[0], replicas, (), (), ()))
-    answer = actors.snapshot_of
+    answer = member_requests.snapshot_of
     silent = {2}
 
     def snapshot_of(plan: Any, index: int, slot: int, timeout_s: float) -> bytes:
@@ -106,7 +106,7 @@ def test_backup_asks_the_next_replica_if_one_is_silent_and_the_leader_last(
             raise ray.exceptions.GetTimeoutError("Get timed out")
         return data
 
-    monkeypatch.setattr(actors, "snapshot_of", snapshot_of)
+    monkeypatch.setattr(member_requests, "snapshot_of", snapshot_of)
     backups.backup(tmp_path / "backup", "here")
     assert asked == [(2, 20), (1, 20)]
     silent.update({0, 1})

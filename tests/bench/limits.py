@@ -25,7 +25,7 @@ from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.client.session import ClientSession
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import actors
+from concoord_ray.cluster import named_actors
 from concoord_ray.protocol.client_messages import Kept, Request
 from concoord_ray.protocol.commands import Call
 from concoord_ray.testing import Faults
@@ -99,7 +99,7 @@ def _concurrently(call: Callable[[int], Awaitable[object]], numbers: range, at_o
 def idle() -> None:
     _leader()
     time.sleep(_MEASURE_S)
-    status, reconciler = concoord.status(), actors.find_actor(connection_to("default").plan.reconciler_name)
+    status, reconciler = concoord.status(), named_actors.find_actor(connection_to("default").plan.reconciler_name)
     pids = [each.pid for each in (*status.replicas, *status.acceptors, *status.registries, *status.gateways)]
     pids.append(ray.get(reconciler.__ray_call__.remote(lambda _: os.getpid())))
     print(f"idle: all members {_load(pids)}, {sum(_memory_mb(pid) for pid in pids if pid)} MB")

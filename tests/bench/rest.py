@@ -12,7 +12,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import actors
+from concoord_ray.cluster import named_actors
 from tests.bench.measure import Row, Samples, rows
 from tests.integration.machines import with_descendants
 
@@ -54,7 +54,7 @@ def at_rest(ensemble: str) -> list[Row]:
 
     ray.get(concoord.Counter.options(name="hits at rest", ensemble=ensemble).remote().increment.remote())
     time.sleep(_SETTLE_S)  # The gateway starts.
-    members = [actors.find_actor(name) for name in actors.actor_names(connection_to(ensemble).plan)]
+    members = [named_actors.find_actor(name) for name in named_actors.actor_names(connection_to(ensemble).plan)]
     actor: Any = ray.remote(num_cpus=0)(Empty)
     empty = [actor.remote() for _ in members]
     base, ours = f"CPU time a second of {len(empty)} empty actors", "CPU time a second of the members at rest"

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 import ray
 
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import discovery, gcs, member_requests, named_actors
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Role, View
 
@@ -41,15 +41,15 @@ def test_describe_leaves_out_members_that_ray_cannot_reach(monkeypatch: pytest.M
     monkeypatch.setattr(ray, "wait", lambda refs, **_: (refs, []))
     monkeypatch.setattr(ray, "get", get)
     plan = Plan("default", "an id", b"secret", Config())
-    assert actors.describe(plan, [(Role.ACCEPTOR, 0)]) == ({}, {})
+    assert member_requests.describe(plan, [(Role.ACCEPTOR, 0)]) == ({}, {})
 
 
 def test_all_members_have_stopped_before_one_deletes_their_files(monkeypatch: pytest.MonkeyPatch) -> None:
     seen = Mock()
-    monkeypatch.setattr(actors, "running_members", lambda _: [(Role.ACCEPTOR, 0), (Role.REPLICA, 0)])
-    monkeypatch.setattr(actors, "find_actor", lambda _: seen)
-    monkeypatch.setattr(actors, "wait", seen.wait)
-    actors.delete_temp_data(Plan("default", "an id", b"secret", Config()))
+    monkeypatch.setattr(member_requests, "running_members", lambda _: [(Role.ACCEPTOR, 0), (Role.REPLICA, 0)])
+    monkeypatch.setattr(named_actors, "find_actor", lambda _: seen)
+    monkeypatch.setattr(member_requests, "wait_for_all", seen.wait)
+    member_requests.delete_temp_data(Plan("default", "an id", b"secret", Config()))
     expected = ["stop.remote"] * 2 + ["wait"] + ["delete_temp_data.remote"] * 2 + ["wait"]
     assert [name for name, *_ in seen.mock_calls] == expected
 
@@ -70,8 +70,8 @@ def test_a_member_finds_the_first_view(monkeypatch: pytest.MonkeyPatch, is_annou
     view = View(0, (), ())
     answers = iter((None, view))
     monkeypatch.setattr(gcs, "find_valid_view", lambda _: next(answers))
-    monkeypatch.setattr(actors, "_VIEW_POLL_S", 3600.0 if is_announced else 0.01)
-    discovery = actors.RayDiscovery(Plan("default", "an id", b"secret", Config()).boot(Role.ACCEPTOR, 0))
+    monkeypatch.setattr(discovery, "_VIEW_POLL_S", 3600.0 if is_announced else 0.01)
+    finder = discovery.RayDiscovery(Plan("default", "an id", b"secret", Config()).boot(Role.ACCEPTOR, 0))
     if is_announced:
-        discovery.view_announced.set()
-    assert asyncio.run(asyncio.wait_for(discovery.view(), 30)) == view
+        finder.view_announced.set()
+    assert asyncio.run(asyncio.wait_for(finder.view(), 30)) == view

@@ -13,20 +13,14 @@ import pytest
 import ray
 
 from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo
-from concoord_ray.cluster import actors, gcs, start_from_disks
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import disk_scan, gcs, member_requests, start_from_disks
+from concoord_ray.cluster.disk_scan import DiskScan, select_usable
+from concoord_ray.cluster.node_disk import NodeData, scan_disk
 from concoord_ray.cluster.placement import Layout
-from concoord_ray.cluster.start_from_disks import (
-    DiskScan,
-    NodeData,
-    _moves_to_data,
-    decided,
-    find_data,
-    find_homes,
-    judge,
-    scan_disk,
-    usable,
-)
+from concoord_ray.cluster.return_to_data import _moves_to_data, find_homes
+from concoord_ray.cluster.run_plan import Plan
+from concoord_ray.cluster.start_from_disks import choose_run, find_data
+from concoord_ray.cluster.state_on_disks import decided_values
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.disk.files import HAS_BEGUN
@@ -57,7 +51,7 @@ def finds(disk: Disk, patience_s: float = 0.0) -> Finds:
 
 def test_judge_prefers_a_recovered_ensemble_to_its_source(disk: Disk, tmp_path: Path) -> None:
     Disk(tmp_path, OTHER, generation=1_700_000_000).vote(0, FIRST)
-    found, _ = judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))
+    found, _ = choose_run(str(tmp_path), NAME, select_usable(finds(disk), {"node"}))
     assert found is not None
     assert (found.plan.ensemble, found.plan.generation) == (OTHER, 1_700_000_000)
 
@@ -65,10 +59,10 @@ def test_judge_prefers_a_recovered_ensemble_to_its_source(disk: Disk, tmp_path: 
 def test_the_disks_of_an_archives_run_are_not_usable_once_a_recovery_has_replaced_it(
     disk: Disk, tmp_path: Path
 ) -> None:
-    assert usable(finds(disk), {"node"}, ENSEMBLE)
-    assert not usable(finds(disk), {"node"}, OTHER)
+    assert select_usable(finds(disk), {"node"}, ENSEMBLE)
+    assert not select_usable(finds(disk), {"node"}, OTHER)
     Disk(tmp_path, OTHER, generation=1_700_000_000).vote(0, FIRST)
-    assert not usable(finds(disk), {"node"}, ENSEMBLE)
+    assert not select_usable(finds(disk), {"node"}, ENSEMBLE)
 
 
 def test_judge_refuses_two_unrelated_ensembles(disk: Disk, tmp_path: Path) -> None:
@@ -76,15 +70,15 @@ def test_judge_refuses_two_unrelated_ensembles(disk: Disk, tmp_path: Path) -> No
     later.metadata = msgspec.structs.replace(later.metadata, is_first=True)
     later.vote(0, FIRST)
     with pytest.raises(ConfigurationError, match=f"{ENSEMBLE}, {OTHER}"):
-        judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))
+        choose_run(str(tmp_path), NAME, select_usable(finds(disk), {"node"}))
 
 
 def test_judge_reports_data_without_metadata_as_incomplete(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     disk.save(3)
-    assert judge(str(tmp_path), NAME, finds(disk)) == (None, "")  # Nothing was ever in it.
+    assert choose_run(str(tmp_path), NAME, finds(disk)) == (None, "")  # Nothing was ever in it.
     disk.save(3, 50)
-    found, lack = judge(str(tmp_path), NAME, finds(disk))
+    found, lack = choose_run(str(tmp_path), NAME, finds(disk))
     assert found is None
     assert ENSEMBLE in lack
 
@@ -92,10 +86,10 @@ def test_judge_reports_data_without_metadata_as_incomplete(tmp_path: Path) -> No
 def test_judge_reports_a_replica_whose_acceptor_was_deleted(tmp_path: Path) -> None:
     disk = Disk(tmp_path)
     (disk.save(0) / HAS_BEGUN).touch()
-    assert ENSEMBLE in judge(str(tmp_path), NAME, finds(disk))[1]
+    assert ENSEMBLE in choose_run(str(tmp_path), NAME, finds(disk))[1]
     with opened(disk.directory(Role.ACCEPTOR, 0), ensemble=ENSEMBLE):
         pass
-    assert judge(str(tmp_path), NAME, finds(disk)) == (None, ""), "an acceptor that has answered nothing"
+    assert choose_run(str(tmp_path), NAME, finds(disk)) == (None, ""), "an acceptor that has answered nothing"
 
 
 @pytest.mark.parametrize("role", [Role.ACCEPTOR, Role.REPLICA])
@@ -122,29 +116,29 @@ def test_judge_refuses_data_of_another_python_without_any_snapshot(tmp_path: Pat
     with opened(disk.directory(Role.ACCEPTOR, 0), ensemble=ENSEMBLE) as data:
         data.append([metadata_of(boot, FIRST), Joined(FIRST)])
     found = finds(disk)
-    assert judge(str(tmp_path), NAME, found)[0] is not None
+    assert choose_run(str(tmp_path), NAME, found)[0] is not None
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(sys, "version_info", SimpleNamespace(minor=minor + 1))
         with pytest.raises(ConfigurationError, match=rf"written by Python 3\.{minor},"):
-            judge(str(tmp_path), NAME, found)
+            choose_run(str(tmp_path), NAME, found)
 
 
 def test_judge_reports_an_ensemble_without_metadata_beside_a_complete_one(disk: Disk, tmp_path: Path) -> None:
     (known,) = finds(disk)
     unknown = ("another node", NodeData(OTHER, {}, {3: 50}, may_have_begun=True))
-    assert OTHER in judge(str(tmp_path), NAME, [known, unknown])[1]
+    assert OTHER in choose_run(str(tmp_path), NAME, [known, unknown])[1]
 
 
 def test_judge_takes_the_settings_of_the_acceptor_that_has_voted_last(disk: Disk, tmp_path: Path) -> None:
     disk.metadata = msgspec.structs.replace(disk.metadata, config=msgspec.msgpack.encode(Config(archive="s3://added")))
     disk.vote(1, accepted(0))
-    found, _ = judge(str(tmp_path), NAME, finds(disk))
+    found, _ = choose_run(str(tmp_path), NAME, finds(disk))
     assert found is not None
     assert found.plan.config.archive == "s3://added"
 
 
 def test_judge_takes_the_storage_directory_of_the_caller(disk: Disk) -> None:
-    found, lack = judge("/elsewhere", NAME, finds(disk))
+    found, lack = choose_run("/elsewhere", NAME, finds(disk))
     assert found is not None
     assert (found.plan.config.storage, lack) == ("/elsewhere", "")
 
@@ -152,11 +146,11 @@ def test_judge_takes_the_storage_directory_of_the_caller(disk: Disk) -> None:
 def test_usable_prefers_nodes_with_room_if_they_share_a_disk(disk: Disk, tmp_path: Path) -> None:
     ((_, kept),) = finds(disk)
     everywhere = [(node, kept) for node in ("a", "head", "m", "z")]
-    found, _ = judge(str(tmp_path), NAME, usable(everywhere, {"a", "m", "z"}))
+    found, _ = choose_run(str(tmp_path), NAME, select_usable(everywhere, {"a", "m", "z"}))
     assert found is not None
     assert found.layout is not None
     assert found.layout.nodes == {0: "a", 1: "m", 2: "z"}
-    alone = usable([("head", kept)], {"a"})
+    alone = select_usable([("head", kept)], {"a"})
     assert alone == [("head", kept)]
 
 
@@ -187,7 +181,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Scans:
     monkeypatch.setattr(gcs, "find_plan", lambda _: None)
     monkeypatch.setattr(start_from_disks, "_LOOK_AGAIN_S", 0.0)
     monkeypatch.setattr(start_from_disks, "_IN_USE_PATIENCE_S", 0.05)
-    monkeypatch.setattr(start_from_disks, "_ask_nodes", scans.ask)
+    monkeypatch.setattr(disk_scan, "scan_nodes", scans.ask)
     return scans
 
 
@@ -273,8 +267,8 @@ def test_acceptors_return_to_their_data_if_there_is_no_majority_without(disk: Di
 def test_acceptors_of_a_run_from_an_archive_return_to_their_data(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(NAME, ENSEMBLE, b"", Config(storage=str(disk.root)), data_name=f"{ENSEMBLE}.run")
     (disk.root / NAME / ENSEMBLE).rename(disk.root / NAME / plan.data_name)
-    monkeypatch.setattr(start_from_disks, "_ask_nodes", lambda *_, **__: DiskScan(finds(disk), {}))
-    monkeypatch.setattr(actors, "describe", lambda *_: SimpleNamespace(reports={}))
+    monkeypatch.setattr(disk_scan, "scan_nodes", lambda *_, **__: DiskScan(finds(disk), {}))
+    monkeypatch.setattr(member_requests, "describe", lambda *_: SimpleNamespace(reports={}))
     assert find_homes(plan, Layout(Size(3, 3), AWAY)) == dict.fromkeys(AWAY, "node")
 
 
@@ -297,7 +291,7 @@ class Nodes:
         self._now: dict[str, list[NodeData] | Exception | None] = {}
         monkeypatch.setattr(gcs, "find_plan", lambda _: None)
         monkeypatch.setattr(start_from_disks, "_LOOK_AGAIN_S", 0.0)
-        monkeypatch.setattr(start_from_disks, "_on", lambda node, _: SimpleNamespace(remote=lambda *_: node))
+        monkeypatch.setattr(disk_scan, "_on", lambda node, _: SimpleNamespace(remote=lambda *_: node))
         for name in ("nodes", "wait", "get"):
             monkeypatch.setattr(ray, name, getattr(self, name))
 
@@ -383,7 +377,7 @@ def test_unreadable_data_of_a_replaced_ensemble_are_ignored(disk: Disk, tmp_path
     later = Disk(tmp_path, OTHER, generation=1_700_000_000)
     later.metadata = msgspec.structs.replace(later.metadata, replaced=(ENSEMBLE,))
     later.vote_all(FIRST)
-    found, lack = judge(str(tmp_path), NAME, usable(finds(disk), {"node"}))
+    found, lack = choose_run(str(tmp_path), NAME, select_usable(finds(disk), {"node"}))
     assert found is not None
     assert (found.plan.ensemble, found.plan.replaced, lack) == (OTHER, (ENSEMBLE,), "")
 
@@ -392,7 +386,7 @@ def test_a_directory_that_was_renamed_is_refused(disk: Disk, tmp_path: Path) -> 
     directory = disk.directory(Role.ACCEPTOR, 0).parent
     directory.rename(directory.with_name("put-aside"))
     with pytest.raises(ConfigurationError, match=f"put-aside has the data of {ENSEMBLE}"):
-        judge(str(tmp_path), NAME, finds(disk))
+        choose_run(str(tmp_path), NAME, finds(disk))
 
 
 def test_find_data_returns_none_without_data(tmp_path: Path, answers: Scans) -> None:
@@ -497,12 +491,12 @@ def test_find_data_fails_at_once_if_a_majority_is_damaged(disk: Disk, tmp_path: 
 def test_journals_give_only_what_a_majority_has_accepted_in_one_ballot_up_to_the_first_gap() -> None:
     both: set[Stored] = {Joined(FIRST), accepted(0, b"a"), accepted(1, b"b"), accepted(3, b"d")}
     journals: list[set[Stored]] = [{*both, accepted(2, b"c")}, {*both, accepted(2, b"c", HIGH)}]
-    assert [decided(journals, slot) for slot in (0, 1, 2, 3)] == [(b"a", b"b"), (b"b",), (), (b"d",)]
+    assert [decided_values(journals, slot) for slot in (0, 1, 2, 3)] == [(b"a", b"b"), (b"b",), (), (b"d",)]
 
 
 def test_journals_are_read_across_a_stop_sign_and_without_its_void_slots() -> None:
     second = view(1, (0, 1, 2), first_slot=1)
     old: set[Stored] = {Joined(FIRST), proposed(second), accepted(1, b"void")}
     new: set[Stored] = {*old, Joined(second), accepted(1, b"valid", HIGH, 1)}
-    assert decided([old, old], 1) == ()
-    assert decided([new, new], 0) == (proposed(second).pvalue.value, b"valid")
+    assert decided_values([old, old], 1) == ()
+    assert decided_values([new, new], 0) == (proposed(second).pvalue.value, b"valid")

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from concoord_ray.api import health as status
 from concoord_ray.api.status_warnings import starvation_notes
 from concoord_ray.cluster import gcs, metrics_export
-from concoord_ray.cluster.gcs import Plan, Run, Starved
+from concoord_ray.cluster.gcs import Run, Starved
 from concoord_ray.cluster.placement import Layout, observed_in
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
 from concoord_ray.objects import Counter

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.cluster import start_from_disks
-from concoord_ray.cluster.start_from_disks import NO_SNAPSHOT, NodeData, scan_disk
+from concoord_ray.cluster import node_disk
+from concoord_ray.cluster.node_disk import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.disk.acceptor_state import DataIdentity
 from concoord_ray.disk.acceptor_storage import Votes, Watermark, set_aside
 from concoord_ray.disk.files import DataDirectory, DirectoryLock, directories_of, is_locked
@@ -104,7 +104,7 @@ def test_other_members_are_reported_if_one_is_set_aside_during_the_scan(
             set_aside(directory)
         return is_it
 
-    monkeypatch.setattr(start_from_disks, "is_locked", looked_at)
+    monkeypatch.setattr(node_disk, "is_locked", looked_at)
     kept = scanned(disk)
     assert kept.replicas == {1: NO_SNAPSHOT, 2: 7}
     assert votes_of(kept, 0).joined
@@ -121,7 +121,7 @@ def test_a_replica_whose_only_directory_is_set_aside_during_the_scan_has_no_snap
             set_aside(gone)
         return directories_of(directory)
 
-    monkeypatch.setattr(start_from_disks, "directories_of", set_aside_first)
+    monkeypatch.setattr(node_disk, "directories_of", set_aside_first)
     kept = scanned(disk)
     assert kept.replicas == {1: NO_SNAPSHOT}
     assert votes_of(kept, 0).joined

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.cluster.start_from_disks import RestartPlan, put_together, scan_disk
+from concoord_ray.cluster.layout_from_disks import RestartPlan, plan_restart
+from concoord_ray.cluster.node_disk import scan_disk
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Promised, Role
 from tests.disk.pieces import HIGH, accepted, flip, last_segment, opened
@@ -27,7 +28,7 @@ class Nodes:
         """Return the restart plan for these nodes' data, or for that of all nodes."""
         there = nodes or sorted(path.name for path in self._root.iterdir())
         finds = [(node, kept) for node in there for kept in scan_disk(str(self._root / node), NAME)]
-        return put_together([metadata(self._root).view], finds)
+        return plan_restart([metadata(self._root).view], finds)
 
 
 @pytest.fixture
@@ -188,7 +189,7 @@ def test_members_are_spread_over_nodes_that_share_a_disk(tmp_path: Path) -> None
         nodes["shared"].vote(index, FIRST)
         nodes["shared"].save(index)
     finds = [(node, kept) for node in ("a", "b", "c") for kept in scan_disk(str(tmp_path / "shared"), NAME)]
-    assert put_together([metadata(tmp_path).view], finds).nodes == {0: "a", 1: "b", 2: "c"}
+    assert plan_restart([metadata(tmp_path).view], finds).nodes == {0: "a", 1: "b", 2: "c"}
 
 
 def test_a_recovered_ensemble_needs_its_initial_snapshot(nodes: Nodes) -> None:
@@ -196,7 +197,7 @@ def test_a_recovered_ensemble_needs_its_initial_snapshot(nodes: Nodes) -> None:
     for index in range(3):
         nodes[f"n{index}"].vote(index, begun)
     finds = [(f"n{index}", kept) for index in range(3) for kept in scan_disk(str(nodes[f"n{index}"].root), NAME)]
-    restart_plan = put_together([metadata(nodes["n0"].root, first=begun).view], finds)
+    restart_plan = plan_restart([metadata(nodes["n0"].root, first=begun).view], finds)
     assert restart_plan.lack == "the log begins at slot 100, and no replica's snapshot of what was before is there"
 
 

@@ -12,7 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.cluster.start_from_disks import NO_SNAPSHOT, NodeData, judge, scan_disk
+from concoord_ray.cluster.node_disk import NO_SNAPSHOT, NodeData, scan_disk
+from concoord_ray.cluster.start_from_disks import choose_run
 from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.paxos.messages import Role
 from tests.disk.pieces import flip
@@ -73,7 +74,7 @@ def files_of(disk: Disk) -> closing[SnapshotFiles]:
 def test_an_ensemble_that_never_began_is_not_restarted(disk: Disk) -> None:
     for index in range(3):
         disk.save_seed(index, SLOT)
-    assert judge(str(disk.root), NAME, finds(disk)) == (None, "")
+    assert choose_run(str(disk.root), NAME, finds(disk)) == (None, "")
 
 
 def test_the_previous_ensemble_is_restarted_if_the_recovered_one_never_began(disk: Disk, tmp_path: Path) -> None:
@@ -81,7 +82,7 @@ def test_the_previous_ensemble_is_restarted_if_the_recovered_one_never_began(dis
     old = Disk(tmp_path / "old")
     old.vote_all(FIRST)
     ((_, kept),) = finds(old)
-    found, lack = judge(
+    found, lack = choose_run(
         str(disk.root), NAME, [*finds(disk), ("node", NodeData("f" * 32, {}, {}, may_have_begun=False)), ("node", kept)]
     )
     assert found is not None
@@ -90,10 +91,10 @@ def test_the_previous_ensemble_is_restarted_if_the_recovered_one_never_began(dis
 
 def test_a_seed_on_any_node_counts_once_the_ensemble_has_begun(disk: Disk, tmp_path: Path) -> None:
     disk.vote_all(BEGUN)
-    assert "no replica's snapshot" in judge(str(disk.root), NAME, finds(disk))[1]
+    assert "no replica's snapshot" in choose_run(str(disk.root), NAME, finds(disk))[1]
     other = Disk(tmp_path / "other")
     other.save_seed(3, SLOT)
-    found, lack = judge(str(disk.root), NAME, [*finds(disk), *finds(other, "other node")])
+    found, lack = choose_run(str(disk.root), NAME, [*finds(disk), *finds(other, "other node")])
     assert found is not None
     assert found.layout is not None
     assert (lack, found.layout.nodes[3]) == ("", "other node")
@@ -115,7 +116,7 @@ def test_a_crash_while_a_seed_is_written_leaves_nothing_to_restart(disk: Disk) -
 
     seen = []
     for has_died in deaths(write):
-        assert judge(str(disk.root), NAME, finds(disk)) == (None, "")
+        assert choose_run(str(disk.root), NAME, finds(disk)) == (None, "")
         seen.append(has_died)
     assert seen == [True] * (len(seen) - 1) + [False]
     assert len(seen) > 3
@@ -131,7 +132,7 @@ def test_a_crash_while_a_seed_becomes_a_snapshot_loses_nothing(disk: Disk) -> No
             files.adopt_seed()
 
     for has_died in deaths(begin):
-        found, lack = judge(str(disk.root), NAME, finds(disk))
+        found, lack = choose_run(str(disk.root), NAME, finds(disk))
         assert found is not None
         assert lack == ""
         assert finds(disk)[0][1].replicas == {0: SLOT}

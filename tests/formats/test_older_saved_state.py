@@ -19,7 +19,7 @@ from concoord_ray.api.restore_sources import read_source
 from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import RunInfo
-from concoord_ray.cluster import gcs, members, start_from_disks
+from concoord_ray.cluster import disk_scan, gcs, members, node_disk, start_from_disks
 from concoord_ray.cluster.initial_snapshot import check_kept_calls, unobserved
 from concoord_ray.disk import acceptor_storage, files
 from concoord_ray.disk.acceptor_storage import read_votes
@@ -230,13 +230,13 @@ class Stopped:
         self._monkeypatch = monkeypatch
         #: The slot of the snapshot, which only one replica has. Another has an older one.
         self.slot = 0
-        monkeypatch.setattr(start_from_disks, "_ask_nodes", lambda *_, **__: start_from_disks.DiskScan(self.scan(), {}))
-        monkeypatch.setattr(start_from_disks, "_read_on", lambda _, read, *arguments: read(*arguments))
+        monkeypatch.setattr(disk_scan, "scan_nodes", lambda *_, **__: disk_scan.DiskScan(self.scan(), {}))
+        monkeypatch.setattr(disk_scan, "read_on", lambda _, read, *arguments: read(*arguments))
         monkeypatch.setattr(members, "await_nodes", lambda *_: None)
         monkeypatch.setattr(gcs, "find_plan", lambda _: None)
 
-    def scan(self) -> start_from_disks.Finds:
-        return [("node", data) for data in start_from_disks.scan_disk(str(self._disk.root), NAME, math.inf)]
+    def scan(self) -> disk_scan.Finds:
+        return [("node", data) for data in node_disk.scan_disk(str(self._disk.root), NAME, math.inf)]
 
     def write(self, values: Sequence[bytes], version: int = LAST_FORMAT) -> None:
         """Write the snapshots, and votes for ``values`` after the last. The first acceptor has missed these."""

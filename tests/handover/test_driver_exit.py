@@ -130,10 +130,10 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str
 ) -> None:
     parts = Mock(**{"_is_released.return_value": False, "is_worker.return_value": False})
-    for listing in (parts.connections, parts.gcs.find_plans, parts.actors.alive_nodes):
+    for listing in (parts.connections, parts.gcs.find_plans, parts.ray_nodes.alive_nodes):
         listing.return_value = [Mock()]
     getattr(parts, step).side_effect = RuntimeError("a fault")
-    of_ray = "actors", "has_started_gcs", "is_worker", "ray", "gcs", "worker_id"
+    of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "worker_id"
     for name in (*STEPS, *of_ray, "archive_requests", "connections"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")

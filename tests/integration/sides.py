@@ -24,7 +24,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api import draining
-from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster import gcs, gcs_notes, named_actors
 from tests.integration.waiting import until
 
 T = TypeVar("T")
@@ -200,9 +200,9 @@ def work_and_end(name: str, settings: dict[str, Any]) -> tuple[int, int]:
     until(lambda: any(path.stat().st_size for path in Path(settings["storage"], name).rglob("log-*")))
     if settings["archive"]:
         concoord.flush(name)
-    for actor_name in sorted(actors.all_names(name), key=lambda found: "acceptor" in found or "replica" in found):
-        actors.kill(actor_name)
-    until(lambda: not actors.all_names(name))
+    for actor_name in sorted(named_actors.all_names(name), key=lambda found: "acceptor" in found or "replica" in found):
+        named_actors.kill(actor_name)
+    until(lambda: not named_actors.all_names(name))
     return answered
 
 
@@ -322,7 +322,7 @@ def shut_down_patiently() -> None:
 
 
 def undo_drain() -> None:
-    gcs.mark_drained(draining.find_node(None), is_drained=False)
+    gcs_notes.mark_drained(draining.find_node(None), is_drained=False)
 
 
 def join_as_client() -> None:
@@ -343,4 +343,4 @@ def has_run() -> bool:
 
 def has_members() -> bool:
     run = gcs.find_record("default").run
-    return run is not None and bool(actors.running_members(run.plan))
+    return run is not None and bool(named_actors.running_members(run.plan))

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from concoord_ray.api import health
 from concoord_ray.client.pending_call import PARKS, PendingCall
-from concoord_ray.cluster.gcs import Plan
 from concoord_ray.cluster.metrics_export import with_limits
 from concoord_ray.cluster.placement import observed_in
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.net import handshake
 from concoord_ray.objects import Counter, Map, Queue

@@ -15,10 +15,21 @@ import pytest
 import ray
 
 from concoord_ray.api import ensemble, recovery, recovery_state, starting
-from concoord_ray.cluster import actors, environment, gcs, members
-from concoord_ray.cluster.actors import Described, Key
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import (
+    apply_layout,
+    environment,
+    gcs,
+    gcs_notes,
+    member_requests,
+    members,
+    named_actors,
+    placement_groups,
+    ray_nodes,
+)
+from concoord_ray.cluster.member_requests import Described
+from concoord_ray.cluster.named_actors import Key
 from concoord_ray.cluster.placement import Layout, Node
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.handover import desired_state
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
@@ -134,28 +145,29 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster without actors."""
     it = Cluster()
     monkeypatch.setattr(gcs, "records", lambda: it.store)
+    monkeypatch.setattr(gcs_notes, "records", lambda: it.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(actors, "realize", it.realize)
-    monkeypatch.setattr(actors, "find_nodes", lambda *_: {"n": Node("n")})
-    monkeypatch.setattr(actors, "look_for_autoscaler", lambda: True)
-    monkeypatch.setattr(actors, "unplaced", lambda *_: set())
+    monkeypatch.setattr(apply_layout, "realize", it.realize)
+    monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})
+    monkeypatch.setattr(ray_nodes, "look_for_autoscaler", lambda: True)
+    monkeypatch.setattr(apply_layout, "find_unplaced", lambda *_: set())
     monkeypatch.setattr(environment, "is_inheritable", lambda _: True)
     monkeypatch.setattr(
         environment, "reconciler_of", lambda *_: SimpleNamespace(wake=SimpleNamespace(remote=lambda: it.reach("woken")))
     )
     monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
     monkeypatch.setattr(starting, "retry_missing_code", lambda _: None)
-    monkeypatch.setattr(actors, "describe", it.describe)
-    monkeypatch.setattr(actors, "find_leader", lambda *_: {})
-    monkeypatch.setattr(actors, "snapshot_of", it.snapshot_of)
-    monkeypatch.setattr(actors, "seed", it.seed)
-    monkeypatch.setattr(actors, "announce_view", lambda *_: None)
-    monkeypatch.setattr(actors, "kill", it.running.discard)
-    monkeypatch.setattr(actors, "delete_temp_data", lambda _: None)
-    monkeypatch.setattr(actors, "save_storage", lambda _: None)
-    monkeypatch.setattr(actors, "all_names", it.all_names)
-    monkeypatch.setattr(actors, "gateways_of", lambda _: [])
-    monkeypatch.setattr(actors, "group_names", lambda _: [])
+    monkeypatch.setattr(member_requests, "describe", it.describe)
+    monkeypatch.setattr(member_requests, "find_leader", lambda *_: {})
+    monkeypatch.setattr(member_requests, "snapshot_of", it.snapshot_of)
+    monkeypatch.setattr(member_requests, "seed", it.seed)
+    monkeypatch.setattr(member_requests, "announce_view", lambda *_: None)
+    monkeypatch.setattr(named_actors, "kill", it.running.discard)
+    monkeypatch.setattr(member_requests, "delete_temp_data", lambda _: None)
+    monkeypatch.setattr(member_requests, "save_storage", lambda _: None)
+    monkeypatch.setattr(named_actors, "all_names", it.all_names)
+    monkeypatch.setattr(named_actors, "gateways_of", lambda _: [])
+    monkeypatch.setattr(placement_groups, "group_names", lambda _: [])
     monkeypatch.setattr(recovery_state, "find_in_temp_dirs", lambda _, known: known)
     monkeypatch.setattr(recovery, "_PATIENCE_ELECTIONS", 0)
     client = SimpleNamespace(wait_until_open=lambda _: None, call=lambda *_, **__: [])

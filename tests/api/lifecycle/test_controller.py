@@ -16,7 +16,8 @@ from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, OwnershipState, Reason
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster.gcs import Run
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.handover import claiming, controller, observer
 from concoord_ray.handover.controller import Controller

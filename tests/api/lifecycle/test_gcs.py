@@ -15,7 +15,8 @@ from concoord_ray.api.ensemble import init, shutdown, status
 from concoord_ray.api.recovery import recover
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster.gcs import Run
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.paxos.membership import Size

@@ -11,7 +11,8 @@ import pytest
 from concoord_ray.api import ensemble, recovery, rescue_directory
 from concoord_ray.api.health import EnsembleStatus
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.gcs import Plan, Rescued, Run
+from concoord_ray.cluster.gcs import Run
+from concoord_ray.cluster.run_plan import Plan, Rescued
 from concoord_ray.config import Config
 from concoord_ray.disk.files import write_file
 from concoord_ray.disk.log_files import read_saved

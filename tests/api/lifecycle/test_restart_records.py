@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.api import restart_members
-from concoord_ray.cluster import actors, gcs, members
-from concoord_ray.cluster.gcs import Phase, Plan, Run
+from concoord_ray.cluster import gcs, members, named_actors
+from concoord_ray.cluster.gcs import Phase, Run
+from concoord_ray.cluster.run_plan import Plan
 from tests.api.lifecycle.conftest import Cluster, holder
 
 
@@ -22,7 +23,7 @@ def runs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Plan, Plan]
     new = restart_members._next_plan(old, {"max_objects": 5, "replicas": None}, new_secret=False)
     assert gcs.replace_beside("here", None, Run(new))
     members.await_members(new, math.inf)
-    monkeypatch.setattr(actors, "find_actor", lambda _: None)
+    monkeypatch.setattr(named_actors, "find_actor", lambda _: None)
     monkeypatch.setattr(restart_members, "_await_leader", lambda *_: None)
     monkeypatch.setattr(restart_members, "_TIDY_S", 0.0)
     monkeypatch.setattr(restart_members, "_LOOK_AGAIN_S", 0.0)

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.api import ensemble
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster.gcs import Run
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import for_restart
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError

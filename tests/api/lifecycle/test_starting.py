@@ -10,10 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.api import closed_ports, ensemble, starting
-from concoord_ray.cluster import actors, gcs, start_from_disks
-from concoord_ray.cluster.gcs import Plan, Run
+from concoord_ray.cluster import disk_scan, gcs, member_requests, named_actors, ray_nodes, start_from_disks
+from concoord_ray.cluster.disk_scan import DiskScan
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.placement import Layout, Node
-from concoord_ray.cluster.start_from_disks import DiskScan
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
 from concoord_ray.handover import observer
@@ -40,8 +41,8 @@ def durable(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
         view = View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
         return Run(plan, layout=Layout(Size(3, 3), {0: "n", 1: "", 2: ""}), view=view), ""
 
-    monkeypatch.setattr(start_from_disks, "_ask_nodes", ask)
-    monkeypatch.setattr(start_from_disks, "judge", judge)
+    monkeypatch.setattr(disk_scan, "scan_nodes", ask)
+    monkeypatch.setattr(start_from_disks, "choose_run", judge)
 
 
 def test_a_failed_start_leaves_nothing_behind(cluster: Cluster) -> None:
@@ -184,7 +185,7 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
 ) -> None:
     """Whether it begins just after the name was freed, or while the actors are listed."""
     ensemble.init("here", storage="/x")
-    where = gcs if function == "erase" else actors
+    where = gcs if function == "erase" else named_actors
     really = getattr(where, function)
 
     def slowly(*of: Any) -> Any:
@@ -200,15 +201,15 @@ def test_shutdown_does_not_stop_a_run_that_begins_meanwhile(
     assert len(begun) == 1
     plan = holder()
     assert cluster.runs_of("here") == {plan.run_id}
-    assert set(actors.actor_names(plan)) == {plan.actor_name(*member) for member in actors.members_of(plan)}
+    assert set(named_actors.actor_names(plan)) == {plan.actor_name(*member) for member in gcs.members_of(plan)}
 
 
 @pytest.mark.usefixtures("durable")
 def test_init_looks_for_data_on_the_nodes_that_it_has_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes: dict[str, Node] = {}
-    judge = start_from_disks.judge
-    monkeypatch.setattr(actors, "find_nodes", lambda *_: nodes)
-    monkeypatch.setattr(start_from_disks, "judge", lambda *given: judge(*given) if nodes else (None, ""))
+    judge = start_from_disks.choose_run
+    monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: nodes)
+    monkeypatch.setattr(start_from_disks, "choose_run", lambda *given: judge(*given) if nodes else (None, ""))
     monkeypatch.setattr(observer, "await_nodes", lambda *_: nodes.update(n=Node("n")))
     assert ensemble.init("here", storage="/x").id == "e" * 32
 
@@ -239,7 +240,7 @@ def test_a_start_warns_of_the_closed_port_of_a_member_that_runs(
     for_s: float,
     is_closed: bool,
 ) -> None:
-    def describe(*given: Any) -> actors.Described:
+    def describe(*given: Any) -> member_requests.Described:
         described = cluster.describe(*given)
         there = described.reports[Role.ACCEPTOR, 1] = replace(
             described.reports[Role.ACCEPTOR, 1], address=Address("far", 7001), node_id="other"
@@ -250,7 +251,7 @@ def test_a_start_warns_of_the_closed_port_of_a_member_that_runs(
         )
         return described
 
-    monkeypatch.setattr(actors, "describe", describe)
+    monkeypatch.setattr(member_requests, "describe", describe)
     monkeypatch.setattr(closed_ports, "HANDSHAKE_TIMEOUT_S", 0.0)
     ensemble.init("here")
     assert ("node other (far) cannot be reached at port 7001 (acceptor 1) from node n (h)" in caplog.text) == is_closed

@@ -21,7 +21,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus
-from concoord_ray.cluster import actors, gcs
+from concoord_ray.cluster import gcs, named_actors, placement_groups
 from concoord_ray.ray_private.cluster import draining_nodes
 from tests.integration.machines import node_of, run_apart
 from tests.integration.members import leader
@@ -130,7 +130,7 @@ def growing_cluster() -> None:
         ready(tolerates=0)
         spot = cluster.add("--num-gpus=1", "--labels=ray.io/market-type=spot")
         until(lambda: max(gcs.find_layout(plan).nodes) >= 100)
-        ray.kill(actors.find_actor(plan.reconciler_name), no_restart=False)
+        ray.kill(named_actors.find_actor(plan.reconciler_name), no_restart=False)
         assert used(ready(tolerates=0)) == ids(cluster.head, spot)
         assert cluster.command("status", "--wait-ready", "--tolerate=1", "--timeout=1").returncode == 1
         workers = [cluster.add()]
@@ -193,7 +193,7 @@ def returning_volumes() -> None:
             cluster.kill(first)
             assert "counter" in cluster.command("ls", "--name=default").stdout  # A new client finds a registry.
             assert cluster.command("status", "--wait-ready", "--timeout=1").returncode == 1
-            until(lambda: any(name.endswith(":request") for name in actors.names_in_use()))
+            until(lambda: any(name.endswith(":request") for name in placement_groups.names_in_use()))
             cluster.add(volume=first.volume)
             status = ready()
         counter = concoord.get("counter")
@@ -224,7 +224,7 @@ def node_without_members() -> None:
         return ray.get(counter.increment.remote(), timeout=60)
 
     def has_gateway() -> bool:
-        return any(name.endswith(worker.id) for name in actors.all_names("default"))
+        return any(name.endswith(worker.id) for name in named_actors.all_names("default"))
 
     with Nodes(["--labels=zone=h"]) as cluster:
         concoord.init(acceptors=1, replicas=1, label_selector={"zone": "h"})

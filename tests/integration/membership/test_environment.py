@@ -22,7 +22,7 @@ os.environ.update(variables, RAY_JOB_CONFIG_JSON_ENV_VAR=json.dumps({"runtime_en
 sys.path.insert(0, site)
 import ray, shelf
 import concoord_ray as concoord
-from concoord_ray.cluster import actors
+from concoord_ray.cluster import named_actors
 
 ray.init(address, runtime_env={"working_dir": site}, log_to_driver=False)
 concoord.init(name, acceptors=1, replicas=1)
@@ -31,7 +31,8 @@ def inherited(_):
     return "JOB_SECRET" in os.environ or os.path.exists("shelf.py")
 
 assert ray.get(ray.remote(inherited).remote(None))
-print(ray.get([actors.find_actor(each).__ray_call__.remote(inherited) for each in actors.all_names(name)]))
+actors = map(named_actors.find_actor, named_actors.all_names(name))
+print(ray.get([actor.__ray_call__.remote(inherited) for actor in actors]))
 
 @concoord.replicated(ensemble=name)
 class Reader:

@@ -9,7 +9,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster import actors, gcs, members
+from concoord_ray.cluster import gcs, member_requests, members, named_actors, run_plan
 from concoord_ray.paxos.messages import Role
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
@@ -53,10 +53,10 @@ def test_shutdown_leaves_nothing_behind_and_nothing_old_reaches_the_next_ensembl
     tally.increment()
     plan = gcs.find_plan("again")
     assert plan is not None
-    assert actors.actor_names(plan)
+    assert named_actors.actor_names(plan)
 
     old.shutdown()
-    assert actors.actor_names(plan) == []
+    assert named_actors.actor_names(plan) == []
     assert gcs.find_plan("again") is None
     assert not any(plan.has_group(str(group["name"])) for group in _live_groups())
     concoord.shutdown("again")  # A second shutdown does nothing.
@@ -158,10 +158,12 @@ def _live_groups() -> list[dict[str, object]]:
 
 def test_the_status_waits_for_a_leader_that_answers_late(ensemble: concoord.Ensemble) -> None:
     leading = until(lambda: ensemble.status().leader)
-    describe = actors.describe
+    describe = member_requests.describe
 
-    def without_the_leader(plan: gcs.Plan, asked: list[actors.Key], timeout_s: float) -> actors.Described:
+    def without_the_leader(
+        plan: run_plan.Plan, asked: list[named_actors.Key], timeout_s: float
+    ) -> member_requests.Described:
         return describe(plan, [member for member in asked if member != (Role.REPLICA, leading.index)], timeout_s)
 
-    with mock.patch.object(actors, "describe", without_the_leader):
+    with mock.patch.object(member_requests, "describe", without_the_leader):
         assert ensemble.status().leader is not None

@@ -10,8 +10,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import ConfigurationError
-from concoord_ray.cluster import actors, gcs
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import gcs, named_actors
+from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.paxos.membership import Size
 from tests.integration.conftest import MakeEnsemble
@@ -33,7 +33,7 @@ def started(plan: Plan) -> tuple[Size, set[str], set[str]]:
     groups = {str(group["name"]) for group in table.values() if group["state"] != "REMOVED"}
     return (
         gcs.find_layout(plan).size,
-        set(actors.actor_names(plan)),
+        set(named_actors.actor_names(plan)),
         {name for name in groups if name.startswith(plan.group_name)},
     )
 
@@ -53,7 +53,7 @@ def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ens
     ensemble = own_ensemble("orphaned", acceptors=1, replicas=1)
     with pytest.raises(concoord.CallTimeout, match="not reached the new size yet"):
         ensemble.resize(acceptors=2, timeout_s=0.0)
-    actors.kill(plan_of(ensemble).reconciler_name)
+    named_actors.kill(plan_of(ensemble).reconciler_name)
     until(lambda: ensemble.status().is_ready)
     assert ensemble.status().voters == 2
 

@@ -18,8 +18,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api import restart_members
-from concoord_ray.cluster import actors, gcs, members
-from concoord_ray.cluster.gcs import Plan
+from concoord_ray.cluster import gcs, members, named_actors
+from concoord_ray.cluster.run_plan import Plan
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver
 from tests.integration.waiting import PATIENCE_S, until
@@ -66,7 +66,7 @@ def noticing_nothing() -> Iterator[None]:
     assert next(watch).key == "key"
     assert counting.result() == list(range(first, counter.getvalue() + 1))
     assert gcs.find_beside(NAME) is None
-    assert all(map(current_plan().has_actor, actors.all_names(NAME)))
+    assert all(map(current_plan().has_actor, named_actors.all_names(NAME)))
 
 
 def test_settings_the_environment_and_the_secret_change(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
@@ -149,7 +149,9 @@ def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnse
             concoord.restart(NAME, new_secret=True)
         assert current_plan() == old
 
-        kill_command_when(lambda: (run := gcs.find_beside(NAME)) and actors.running_members(run.plan))
+        kill_command_when(lambda: (run := gcs.find_beside(NAME)) and named_actors.running_members(run.plan))
         kill_command_when(lambda: current_plan() != old)
-        until(lambda: gcs.find_beside(NAME) is None and all(map(current_plan().has_actor, actors.all_names(NAME))))
+        until(
+            lambda: gcs.find_beside(NAME) is None and all(map(current_plan().has_actor, named_actors.all_names(NAME)))
+        )
     assert current_plan().config.method_timeout_s == 40
