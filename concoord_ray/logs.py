@@ -34,8 +34,9 @@ from typing_extensions import override
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.frames import NO_TLS, TLS_HELLO
-from concoord_ray.net.handshake import Address, from_environment
+from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import ServerThread, bind, notice_death
+from concoord_ray.net.tls import load_tls_contexts
 
 logger = logging.getLogger(__name__)
 _package = logging.getLogger(__name__.partition(".")[0])
@@ -167,7 +168,7 @@ class NetworkHandler(SocketHandler):
         self._where = where
         self._encoder = encoder
         self._gives_up = gives_up
-        self._tls = from_environment()
+        self._tls = load_tls_contexts()
         #: Why the last attempt to connect has failed.
         self._fault = ""
         self._pid = os.getpid()
@@ -188,7 +189,7 @@ class NetworkHandler(SocketHandler):
         try:
             plain = super().makeSocket(timeout)
             self._fault = "TLS failed: "
-            connection = plain if self._tls is None else self._tls[1].wrap_socket(plain)
+            connection = plain if self._tls is None else self._tls.dialing.wrap_socket(plain)
         except OSError as error:
             self._fault += str(error)
             raise
@@ -328,8 +329,8 @@ class LogReceiver:
     def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
         """Start to listen; port 0 is any free one. Raises ConfigurationError if that fails."""
         self._handle = handle
-        contexts = from_environment()
-        self.tls = contexts[0] if contexts else None
+        contexts = load_tls_contexts()
+        self.tls = contexts.listening if contexts else None
         self._socket = bind(host, port)
         #: The address on which it listens.
         self.address = Address(*self._socket.getsockname()[:2])

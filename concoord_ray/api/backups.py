@@ -16,7 +16,8 @@ from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.initial_snapshot import OnProgress, step, unobserved
-from concoord_ray.disk.files import checked_target, file_pieces, machine_faults, make_directory, write_file
+from concoord_ray.disk.durable_writes import machine_faults, make_directory
+from concoord_ray.disk.snapshot_format import checked_target, file_pieces, write_file
 from concoord_ray.errors import ConfigurationError, QuorumLost
 from concoord_ray.protocol.commands import ListObjects
 from concoord_ray.protocol.snapshots import format_of, header

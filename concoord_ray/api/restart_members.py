@@ -54,7 +54,7 @@ from concoord_ray.cluster.initial_snapshot import check_kept_calls, replayed, re
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.cluster.state_on_disks import delete_stored
-from concoord_ray.disk.files import write_file
+from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
 from concoord_ray.handover import claiming
 from concoord_ray.handover.controller import create_controller

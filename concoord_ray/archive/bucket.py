@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from concoord_ray.disk.files import make_directory, sync, sync_directory
+from concoord_ray.disk.durable_writes import make_directory, sync, sync_directory
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.thread_pool import ThreadPool
 

@@ -26,7 +26,7 @@ from concoord_ray.archive.manifest import (
     encode_manifest,
 )
 from concoord_ray.archive.timeline import ClockReading
-from concoord_ray.disk.files import file_pieces, parse_file
+from concoord_ray.disk.snapshot_format import file_pieces, parse_file
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.log_segments import Segment, encode_segment

@@ -45,10 +45,11 @@ from concoord_ray.errors import (
 from concoord_ray.net.blocking_connection import BlockingConnection
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S, Connection, Handler
 from concoord_ray.net.frames import Payload
-from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, from_environment
-from concoord_ray.net.peers import Listener
+from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity
+from concoord_ray.net.listener import Listener
 from concoord_ray.net.probe import check_tls
 from concoord_ray.net.sockets import ServerThread, bind
+from concoord_ray.net.tls import load_tls_contexts
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.roles.member_directory import Boot, Directory
@@ -185,8 +186,8 @@ class Endpoint(Handler):
         """
         self._make_ticket = make_ticket
         self._key = known_token(token).key
-        tls = from_environment()
-        self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self, tls=tls[0] if tls else None)
+        tls = load_tls_contexts()
+        self._listener = Listener(_identity(), self._key, _MAX_FRAME_BYTES, self, tls=tls.listening if tls else None)
         self._socket = bind(host, port)
         self.address: tuple[str, int] = Address(*self._socket.getsockname()[:2])
         self._thread = ServerThread(f"concoord-endpoint-{port}", self._serve)
@@ -294,9 +295,9 @@ def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:
     """Make one attempt to fetch a ``Ticket`` from the endpoint at ``address``."""
     key = token.key
     asked = secrets.token_bytes(_NONCE_BYTES)
-    contexts = from_environment()
+    contexts = load_tls_contexts()
     handshake = ConnectorHandshake(_identity(), key)
-    tls = contexts[1] if contexts else None
+    tls = contexts.dialing if contexts else None
     try:
         with contextlib.closing(BlockingConnection(address, handshake, _MAX_FRAME_BYTES, timeout_s, tls)) as connection:
             connection.send(_encode(_Ask(asked)))

@@ -12,7 +12,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.disk.files import open_privately
+from concoord_ray.disk.durable_writes import open_privately
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import DEFAULT_PORT, LogReceiver
 

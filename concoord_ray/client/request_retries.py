@@ -8,7 +8,7 @@ acknowledgements are attached to another request, so none is lost.
 
 When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
 at once (``RequestSender._follow``). How soon this process hears of it depends on ``election_timeout_s``, and on the
-delays of ``net.peers`` between attempts to connect.
+delays of ``net.dialer`` between attempts to connect.
 
 After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if no leader was ever sent it (a retry
 is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of

@@ -35,7 +35,7 @@ from concoord_ray.cluster.ray_nodes import look_for_autoscaler
 from concoord_ray.cluster.run_plan import NAMESPACE, Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
-from concoord_ray.net.peers import Backoff
+from concoord_ray.net.dialer import Backoff
 from concoord_ray.net.sockets import reserve
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, ordinal_of
 from concoord_ray.ray_private.cluster import (
@@ -45,12 +45,12 @@ from concoord_ray.ray_private.cluster import (
     worker_ports,
 )
 from concoord_ray.ray_private.worker import StoredValue, store_for_owner
+from concoord_ray.roles.fail_stop import exit_broken
 from concoord_ray.roles.member_directory import (
     Boot,
     ProcessInfo,
     gateway_index,
 )
-from concoord_ray.roles.messenger import exit_broken
 from concoord_ray.roles.wire import WITH_RECEIPT, Result
 
 if TYPE_CHECKING:

@@ -15,18 +15,10 @@ import msgspec
 
 from concoord_ray.disk.acceptor_state import EnsembleMetadata
 from concoord_ray.disk.acceptor_storage import Votes, read_votes
-from concoord_ray.disk.files import (
-    HAS_BEGUN,
-    OtherFormat,
-    directories_of,
-    is_locked,
-    is_seed,
-    machine_faults,
-    newest_first,
-    read_file,
-    slot_of,
-    verify_snapshot,
-)
+from concoord_ray.disk.data_directories import directories_of, is_locked
+from concoord_ray.disk.durable_writes import machine_faults
+from concoord_ray.disk.snapshot_files import HAS_BEGUN, is_seed, newest_first, slot_of, verify_snapshot
+from concoord_ray.disk.snapshot_format import OtherFormat, read_file
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Role
 

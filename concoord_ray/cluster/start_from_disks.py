@@ -34,9 +34,7 @@ from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import EnsembleMetadata
-from concoord_ray.disk.files import (
-    directory_of,
-)
+from concoord_ray.disk.data_directories import directory_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.snapshots import LAST_FORMAT, STATE_FORMAT
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED

@@ -29,9 +29,7 @@ from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.start_from_disks import choose_run, refusal_text
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import Stored
-from concoord_ray.disk.files import (
-    directory_of,
-)
+from concoord_ray.disk.data_directories import directory_of
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign

@@ -4,9 +4,9 @@ A member that Ray restarts on the same node goes on as itself, even if all were 
 with and without ``storage=``, and so is the ``vote_log`` in which an acceptor keeps its records:
 
 - By default the data are in the node's temporary directory, in Ray's session. They are not synced, and are trusted
-  only while that node lives. An acceptor writes through a ``journal``, and a replica has ``temp_storage``.
+  only while that node lives. An acceptor writes through a ``journal``, and a replica has ``temp_snapshots``.
 - With ``storage=`` they are in the user's directory, are synced, and are always trusted. An acceptor writes through
-  ``acceptor_storage``, and a replica has the snapshots of ``files``.
+  ``acceptor_storage``, and a replica has ``snapshot_files``.
 
 Ray's disk may be full or stalled, so no event loop touches it. An acceptor writes to a ring in shared memory, which a
 thread copies to the journal's file. A replica whose snapshot fails keeps the log for a while. Even the output of

@@ -24,10 +24,8 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import mmap
 import os
 import shutil
-import struct
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
@@ -35,7 +33,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from concoord_ray.disk.acceptor_state import AcceptorState, Stored
-from concoord_ray.disk.files import machine_faults
+from concoord_ray.disk.durable_writes import machine_faults
+from concoord_ray.disk.journal_tail import Tail
 from concoord_ray.disk.temp_storage import TempDirectory, tail_of
 from concoord_ray.disk.vote_log import (
     SEGMENT_PREFIX,
@@ -44,14 +43,11 @@ from concoord_ray.disk.vote_log import (
     decode_records,
     frame_of,
     frames_in,
-    is_at,
     length_of,
     read_log,
     read_segment,
-    replacing,
     segment_paths,
     size_of_votes,
-    write_at,
 )
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Joined, Record, Truncated
@@ -67,8 +63,6 @@ _SLOW_BYTES_PER_S = 128 << 20
 #: The longest pause before a failed rewrite is repeated, and the longest wait for the files to be closed.
 _RETRY_S = 1.0
 _CLOSE_S = 5.0
-#: The header of a tail: the acceptor's incarnation, and the position of the end.
-_TAIL = struct.Struct("QQ")
 
 
 class Limits(NamedTuple):
@@ -112,7 +106,7 @@ class Journal:
         self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
         place = "" if os.path.lexists(tail_of(directory, "")) else shared_memory
-        self._tail = _Tail(tail_of(directory, place), incarnation, limits.ring_bytes)
+        self._tail = Tail(tail_of(directory, place), incarnation, limits.ring_bytes)
         #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
         self._written = self._end = 0
         self._backlog: list[bytes] = []
@@ -192,7 +186,7 @@ class Journal:
             logger.warning(
                 "%s cannot be written (%s), so a stall of the disk will hold up calls", self._tail.path, error
             )
-            self._tail = _Tail(path, self._tail.incarnation, self._limits.ring_bytes)
+            self._tail = Tail(path, self._tail.incarnation, self._limits.ring_bytes)
             self._tail.keep()
 
     def _resume(self) -> bool:
@@ -363,90 +357,10 @@ class _JournalFile:
             self.log.reserve(self._reserved_bytes)
 
 
-class _Tail:
-    """The position of the journal's end, and a ring with the newest frames. Writing them takes no system call."""
-
-    def __init__(self, path: Path, incarnation: int, size_bytes: int) -> None:
-        """Begin an empty tail in private memory. ``keep`` moves it to ``path``."""
-        self.path = path
-        self._use(memoryview(bytearray(_TAIL.pack(incarnation, 0) + bytes(size_bytes))), None)
-
-    @classmethod
-    def open(cls, path: Path) -> _Tail:
-        """Map the tail of an earlier process. Raises ValueError if there is none, or ``OSError``."""
-        try:
-            descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
-        except FileNotFoundError:
-            raise ValueError(f"its newest part, {path}, is gone") from None
-        try:
-            found = os.fstat(descriptor)
-            if found.st_uid != os.geteuid() or found.st_size <= _TAIL.size:  # Anybody may write to /dev/shm.
-                raise ValueError(f"{path} is not its newest part")
-            tail = cls(path, 0, 0)
-            tail._use(memoryview(mmap.mmap(descriptor, 0)), found)
-            return tail
-        finally:
-            os.close(descriptor)
-
-    def _use(self, memory: memoryview, file: os.stat_result | None) -> None:
-        self._memory = memory
-        self._file = file
-        self._ring = memory[_TAIL.size :]
-        self._numbers = memory[: _TAIL.size].cast("Q")  # Each is stored by one instruction, which no kill can split.
-        self.incarnation: int = self._numbers[0]
-        self.end: int = self._numbers[1]
-        self.size_bytes = len(self._ring)
-
-    def add(self, header: bytes, content: bytes, end: int) -> None:
-        """Append the frame that ends at ``end``. One that is larger than the ring only moves the end."""
-        length = end - self.end
-        start = self.end % self.size_bytes
-        room = self.size_bytes - start
-        if length <= room:
-            self._ring[start : start + length] = header + content
-        elif length <= self.size_bytes:
-            frame = memoryview(header + content)
-            self._ring[start:] = frame[:room]
-            self._ring[: length - room] = frame[room:]
-        self._numbers[1] = self.end = end
-
-    def move_to(self, end: int) -> None:
-        """Set the end, after frames that the file or the ring has already."""
-        self._numbers[1] = self.end = end
-
-    def read_from(self, position: int) -> bytes:
-        """Return the whole ring, beginning at the place of ``position``."""
-        start = position % self.size_bytes
-        return b"".join((self._ring[start:], self._ring[:start]))
-
-    def keep(self) -> None:
-        """Write the tail to its path unless it is there, and show ``temp_storage.sweep`` that it is in use."""
-        if self._file is not None and is_at(self._file, self.path):
-            os.utime(self.path)
-        else:
-            self._replace_by(self._memory)
-
-    def resize(self, size_bytes: int, position: int) -> None:
-        """Move the frames from ``position`` on to a ring of another size. After an ``OSError`` the old ring goes on."""
-        other = _Tail(self.path, self.incarnation, size_bytes)
-        position = min(position, self.end)
-        other.move_to(position)
-        other.add(b"", self.read_from(position)[: self.end - position], self.end)
-        self._replace_by(other._memory)
-
-    def _replace_by(self, content: memoryview) -> None:
-        with replacing(self.path) as descriptor:
-            write_at(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
-            memory = memoryview(mmap.mmap(descriptor, 0))
-            file = os.fstat(descriptor)
-        self._numbers[0] = 0  # The old tail may only have been moved. No process must ever go on from it.
-        self._use(memory, file)
-
-
 class Found(NamedTuple):
     """A complete journal that an earlier process has left."""
 
-    tail: _Tail
+    tail: Tail
     log: LogContents
     #: The frames after the end of the log, which only the tail has.
     unwritten: bytes
@@ -459,7 +373,7 @@ def read_journal(directory: Path, tail_path: Path) -> Found | None:
     log = read_log(directory)
     if log is None:
         return None
-    tail = _Tail.open(tail_path)
+    tail = Tail.open(tail_path)
     if log.incarnation != tail.incarnation:
         raise ValueError(f"{tail_path} belongs to another incarnation")
     ring = tail.read_from(log.end)

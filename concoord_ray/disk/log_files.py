@@ -15,15 +15,9 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-from concoord_ray.disk.files import (
-    machine_faults,
-    newest_first,
-    open_privately,
-    read_file,
-    slot_of,
-    sync,
-    sync_directory,
-)
+from concoord_ray.disk.durable_writes import machine_faults, open_privately, sync, sync_directory
+from concoord_ray.disk.snapshot_files import newest_first, slot_of
+from concoord_ray.disk.snapshot_format import read_file
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.protocol.log_segments import Segment, decode_segments, encode_segment
 from concoord_ray.protocol.saved_state import SavedState

@@ -27,7 +27,7 @@ from zlib import crc32
 import msgspec
 
 from concoord_ray.disk.acceptor_state import AcceptorState, Stored
-from concoord_ray.disk.files import sync, sync_data, sync_directory
+from concoord_ray.disk.durable_writes import sync, sync_data, sync_directory
 from concoord_ray.paxos.messages import Accepted, Truncated
 
 SEGMENT_PREFIX = "votes-"

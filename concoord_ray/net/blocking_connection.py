@@ -30,7 +30,7 @@ class BlockingConnection:
         """Connect and run the handshake. ``timeout_s`` from now is the deadline for this and every later ``receive``.
 
         Raises OSError if the peer cannot be reached in time, and the handshake's ConcoordError if that fails.
-        ``tls`` is the client context of ``handshake.from_environment()``.
+        ``tls`` is the dialing context of ``tls.load_tls_contexts``.
         """
         self._until_s = time.monotonic() + timeout_s
         self._parser = FrameParser(max_frame_bytes)

@@ -38,8 +38,11 @@ from concoord_ray.net.frames import (
     frame,
     pack_length,
 )
-from concoord_ray.net.handshake import Handshake, PeerIdentity, RefusalReason, channel_binding
+from concoord_ray.net.handshake import Handshake, PeerIdentity, RefusalReason
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, close_within, tune
+from concoord_ray.net.tls import channel_binding
+
+logger = logging.getLogger(__name__)
 
 
 class WriteCoalescer:
@@ -97,8 +100,6 @@ def coalescer_of(loop: asyncio.AbstractEventLoop) -> WriteCoalescer:
     return coalescer
 
 
-logger = logging.getLogger(__name__)
-
 #: Size of one write while more data is queued. Smaller writes add overhead, and larger ones delay urgent frames.
 _PIECE_BYTES = 128 << 10
 #: ``has_room`` is False while more than this is queued. Senders that can hold data back then wait.
@@ -146,11 +147,13 @@ class Connection(asyncio.Protocol):
         self,
         transport: asyncio.Transport,
         peer: PeerIdentity,
+        *,
         dialed: bool,
         max_frame_bytes: int,
         handler: Handler,
         gone: Callable[[Connection], None],
     ) -> None:
+        """``dialed`` says that this side has opened the connection. ``gone`` is called after ``Handler.closed``."""
         self.peer = peer
         self.dialed = dialed
         self._transport = transport
@@ -223,7 +226,7 @@ class Connection(asyncio.Protocol):
         try:
             self._handler.opened(self)
         except Exception:
-            self._cut("the handler failed in opened()", is_bug=True)
+            self._abort("the handler failed in opened()", is_bug=True)
         if data:
             self.data_received(data)
 
@@ -242,11 +245,12 @@ class Connection(asyncio.Protocol):
         if self._closing:
             return False
         if self._queued_bytes > self._queue_limit_bytes:
-            self._cut(f"the peer reads too slowly, and {self.send_buffer_bytes} bytes wait")
+            self._abort(f"the peer reads too slowly, and {self.send_buffer_bytes} bytes wait")
             return False
         if length > _PIECE_BYTES or isinstance(payload, Attached):
             parts = list(cut(payload, _PIECE_BYTES))
             self._outgoing += parts
+            # Each piece has a header, and one header is counted below.
             self._queued_bytes += (len(parts) // 2 - 1) * HEADER_BYTES
         elif urgent and self._queued_bytes > _PIECE_BYTES:
             self._urgent += (pack_length(length), payload)
@@ -300,17 +304,17 @@ class Connection(asyncio.Protocol):
         try:
             payloads = self._parser.feed(data)
         except ProtocolViolation as error:
-            self._cut(str(error))
+            self._abort(str(error))
             return
         if not payloads:
             return
-        coalescer = self._coalescer
+        coalescer = self._coalescer  # This is ``WriteCoalescer.run`` written out, since it runs for every read.
         was_armed = coalescer.armed
         coalescer.armed = True
         try:
             self._handler.received(self, payloads)
         except Exception:
-            self._cut("the handler failed in received()", is_bug=True)
+            self._abort("the handler failed in received()", is_bug=True)
         finally:
             coalescer.armed = was_armed
         if coalescer.waiting:
@@ -362,7 +366,7 @@ class Connection(asyncio.Protocol):
         """Remove and return all urgent frames, followed by about ``_PIECE_BYTES`` of the ordinary queue."""
         parts: list[bytes | memoryview] = [*self._urgent]
         self._urgent.clear()
-        self._written_bytes -= self._urgent_bytes
+        self._written_bytes -= self._urgent_bytes  # ``_write`` adds the whole piece, but these must not count.
         self._urgent_bytes = 0
         size = 0
         while self._outgoing and size < _PIECE_BYTES:
@@ -384,9 +388,9 @@ class Connection(asyncio.Protocol):
             "sent. Pass less data in one call, or raise max_frame_bytes with concoord.restart()."
         )
 
-    def _cut(self, why: str, *, is_bug: bool = False) -> None:
-        """Log ``why``, with the traceback if it is a bug. Then close at once, without sending what is queued."""
-        logger.log(logging.ERROR if is_bug else logging.WARNING, "%r is cut: %s", self, why, exc_info=is_bug)
+    def _abort(self, reason: str, *, is_bug: bool = False) -> None:
+        """Log ``reason``, with the traceback if it is a bug. Then close at once, without sending what is queued."""
+        logger.log(logging.ERROR if is_bug else logging.WARNING, "%r is cut: %s", self, reason, exc_info=is_bug)
         self._closing = True
         self._drop_queue()
         self._transport.abort()
@@ -436,7 +440,7 @@ class HandshakeTransport(asyncio.Protocol):
         self._handler = handler
         self._settled = settled
         self._gone = gone
-        self._over = False
+        self._is_over = False
         self._buffer = b""
         self._transport: asyncio.Transport | None = None
         # The timeout starts here, not in connection_made: with TLS that is called only after the peer's first round
@@ -452,7 +456,7 @@ class HandshakeTransport(asyncio.Protocol):
 
     def abandon(self, refusal: RefusalReason, error: Exception) -> None:
         """End the handshake with this error, unless it has ended already."""
-        if not self._over:
+        if not self._is_over:
             self._fail(refusal, error)
 
     # Called by the transport.
@@ -460,7 +464,7 @@ class HandshakeTransport(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake. TCP, and TLS if configured, are established."""
         self._transport = cast(asyncio.Transport, transport)
-        if self._over:
+        if self._is_over:
             self._transport.abort()
             return
         tune(transport)
@@ -472,13 +476,15 @@ class HandshakeTransport(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Handle one read, perhaps with the first frames after the handshake."""
         data = self._buffer + data
-        while len(data) >= HEADER_BYTES and not self._over:
+        while len(data) >= HEADER_BYTES and not self._is_over:
             length = int.from_bytes(data[:HEADER_BYTES], "big")
             if not 0 < length <= _MAX_HANDSHAKE_FRAME_BYTES:
                 is_tls = data.startswith(TLS_HELLO)
                 if is_tls and self._transport is not None:
                     self._transport.write(NO_TLS)
-                self._fail(RefusalReason.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES), told=is_tls)
+                self._fail(
+                    RefusalReason.MALFORMED, bad_length(length, _MAX_HANDSHAKE_FRAME_BYTES), has_told_peer=is_tls
+                )
                 return
             stop = HEADER_BYTES + length
             if len(data) < stop:
@@ -492,7 +498,7 @@ class HandshakeTransport(asyncio.Protocol):
         """Fail the handshake, unless it has ended already."""
         if self._transport is not None:
             self._transport.abort()  # as in Connection.connection_lost
-        if self._over:
+        if self._is_over:
             return
         if isinstance(exc, ssl.SSLError):
             hint = "use certificates of one CA, valid today, in every process."
@@ -511,30 +517,35 @@ class HandshakeTransport(asyncio.Protocol):
         if step.reply is not None:
             self._transport.write(frame(step.reply))
         if step.error is not None:
-            self._fail(step.refusal or RefusalReason.MALFORMED, step.error, told=step.reply is not None)
+            self._fail(step.refusal or RefusalReason.MALFORMED, step.error, has_told_peer=step.reply is not None)
         elif step.peer is not None:
             self._end()
             connection = Connection(
-                self._transport, step.peer, self._handshake.dialed, self._max_frame_bytes, self._handler, self._gone
+                self._transport,
+                step.peer,
+                dialed=self._handshake.dialed,
+                max_frame_bytes=self._max_frame_bytes,
+                handler=self._handler,
+                gone=self._gone,
             )
             self._transport.set_protocol(connection)
             self._settled(HandshakeOutcome(connection))
             connection.begin(rest)
 
-    def _fail(self, refusal: RefusalReason, error: Exception, *, told: bool = False) -> None:
+    def _fail(self, refusal: RefusalReason, error: Exception, *, has_told_peer: bool = False) -> None:
         """End the handshake with an error, and close the transport.
 
-        ``told`` means that a refusal for the peer has been written to the transport. The transport then gets time to
-        send it; otherwise the transport is aborted.
+        ``has_told_peer`` means that a refusal for the peer has been written to the transport. The transport then gets
+        time to send it; otherwise the transport is aborted.
         """
         self._end()
         if self._transport is not None:
-            if told:
+            if has_told_peer:
                 close_within(self._transport, CLOSE_TIMEOUT_S)
             else:
                 self._transport.abort()
         self._settled(HandshakeOutcome(None, error, refusal))
 
     def _end(self) -> None:
-        self._over = True
+        self._is_over = True
         self._timer.cancel()

@@ -17,8 +17,10 @@ from concoord_ray.errors import FrameTooLarge, ProtocolViolation
 
 #: Size of the length in front of every payload or piece.
 HEADER_BYTES = 4
+#: The two highest bits of a length, see ``FrameParser``.
 _PIECE = 1 << 31
 _LAST = 1 << 30
+_LENGTH_MASK = _LAST - 1
 #: Without ``_PIECE``, the second bit marks the head of an ``Attached``.
 _HEAD = _LAST
 #: A part of a payload is copied if it is smaller than this, or than a quarter of the buffer that it was read in. A
@@ -89,7 +91,7 @@ def bad_length(header: int, max_frame_bytes: int, before: int = 0) -> ProtocolVi
 
     ``before`` is the number of bytes already received of the same payload, if it comes in pieces.
     """
-    length = before + (header & (_LAST - 1)) if header & _PIECE else header
+    length = before + (header & _LENGTH_MASK) if header & _PIECE else header
     start = pack_length(header)
     if start.startswith(TLS_HELLO):
         hint = " It looks like TLS: set Ray's RAY_USE_TLS alike in every process of the ensemble."
@@ -120,27 +122,27 @@ class FrameParser:
         "_attached_to",
         "_chunks",
         "_flags",
-        "_head",
         "_max_frame_bytes",
         "_max_payload_bytes",
         "_missing_bytes",
+        "_partial_length",
         "_pieces",
-        "_size",
+        "_unfinished_bytes",
     )
 
     def __init__(self, max_payload_bytes: int = sys.maxsize) -> None:
         self._max_payload_bytes = max_payload_bytes
         self._max_frame_bytes = min(max_payload_bytes, LARGEST_FRAME_BYTES)
-        #: ``_head`` has the first bytes of an incomplete length, and ``_chunks`` has those of an incomplete frame or
-        #: piece. At most one of the two is non-empty.
-        self._head = b""
+        #: ``_partial_length`` has the first bytes of an incomplete length, and ``_chunks`` has those of an incomplete
+        #: frame or piece. At most one of the two is non-empty.
+        self._partial_length = b""
         self._chunks: list[bytes | memoryview] = []
         self._missing_bytes = 0
         #: The two highest bits of the length of the incomplete part: 0 for a whole frame.
         self._flags = 0
         #: The pieces received of an unfinished payload, and their size including the incomplete one.
         self._pieces: list[bytes | bytearray | memoryview] = []
-        self._size = 0
+        self._unfinished_bytes = 0
         #: The head of the unfinished payload, if that is an ``Attached``.
         self._attached_to = b""
 
@@ -151,13 +153,13 @@ class FrameParser:
         ``data`` are then dropped, as is the connection.
         """
         length = len(data) - HEADER_BYTES
-        if self._missing_bytes == 0 and not self._head and 0 < length <= self._max_frame_bytes:
+        if self._missing_bytes == 0 and not self._partial_length and 0 < length <= self._max_frame_bytes:
             payload = data.removeprefix(pack_length(length))
             if len(payload) == length:  # The most common read is one whole frame.
                 return [payload]
         payloads: list[Payload] = []
         position = self._missing_bytes
-        if position:
+        if position:  # The data continue an incomplete frame or piece.
             if len(data) < position:
                 self._chunks.append(data)
                 self._missing_bytes -= len(data)
@@ -165,9 +167,9 @@ class FrameParser:
             self._chunks.append(memoryview(data)[:position])
             self._missing_bytes = 0
             self._complete(payloads)
-        elif self._head:
-            data = self._head + data
-            self._head = b""
+        elif self._partial_length:
+            data = self._partial_length + data
+            self._partial_length = b""
         end = len(data)
         while (start := position + 4) <= end:
             (length,) = _length_at(data, position)
@@ -177,7 +179,7 @@ class FrameParser:
                 if position <= end:
                     payloads.append(data[start:position])
                     continue
-            else:
+            else:  # A length with a flag is above any limit.
                 position = start + self._begin_piece(length)
             if position > end:
                 self._chunks.append(memoryview(data)[start:])
@@ -186,17 +188,17 @@ class FrameParser:
             self._chunks.append(memoryview(data)[start:position])
             self._complete(payloads)
         if position < end:
-            self._head = data[position:]
+            self._partial_length = data[position:]
         return payloads
 
     def _begin_piece(self, header: int) -> int:
         """Check the header of a piece or of a head, and return its length."""
-        length = header & (_LAST - 1)
+        length = header & _LENGTH_MASK
         self._flags = header - length
-        is_in_order = self._flags & _PIECE or (self._flags == _HEAD and not self._size)
-        if not is_in_order or not length or self._size + length > self._max_payload_bytes:
-            raise bad_length(header, self._max_payload_bytes, self._size)
-        self._size += length
+        is_in_order = self._flags & _PIECE or (self._flags == _HEAD and not self._unfinished_bytes)
+        if not is_in_order or not length or self._unfinished_bytes + length > self._max_payload_bytes:
+            raise bad_length(header, self._max_payload_bytes, self._unfinished_bytes)
+        self._unfinished_bytes += length
         return length
 
     def _complete(self, payloads: list[Payload]) -> None:
@@ -212,7 +214,7 @@ class FrameParser:
                 whole = b"".join(self._pieces)
                 payloads.append(Attached(self._attached_to, whole) if self._attached_to else whole)
                 self._pieces.clear()
-                self._size = 0
+                self._unfinished_bytes = 0
                 self._attached_to = b""
         self._chunks.clear()
 

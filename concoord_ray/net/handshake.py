@@ -1,4 +1,4 @@
-"""Identities, addresses, TLS and the mutual handshake, by which the two ends of a connection prove who they are.
+"""Identities, addresses and the mutual handshake, by which the two ends of a connection prove who they are.
 
 Both sides prove that they know the ensemble's secret, which is never sent. Like h11, this module does no I/O: each side
 of a connection has one object, which takes payloads and returns a ``Step``. There are three messages::
@@ -23,26 +23,19 @@ receiver, never taken from the wire. Messages are MessagePack of fixed types; no
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import hashlib
 import hmac
 import ipaddress
-import os
 import re
 import secrets
-import ssl
 import sys
 from enum import Enum
-from typing import Annotated, Any, NamedTuple, Protocol, Union
+from typing import Annotated, NamedTuple, Protocol, Union
 
 import msgspec
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, OtherVersion, ProtocolViolation, Unauthorized
 from concoord_ray.paxos.messages import Member, Role
-
-# Identities and addresses.
-
 
 #: The protocol that callers and gateways speak. It stays, since their messages only grow
 #: (``protocol.version_compatibility``).
@@ -73,7 +66,10 @@ class PeerIdentity(msgspec.Struct, frozen=True):
         return f"{self.member} of {self.ensemble!r}"
 
     def in_connection_from(self, connector: Member) -> PeerIdentity:
-        """Return this identity with the protocol of a connection that ``connector`` dials."""
+        """Return this identity with the protocol of a connection that ``connector`` dials.
+
+        A caller's connections have ``PROTOCOL_VERSION``, and those that a member dials have ``MEMBER_PROTOCOL``.
+        """
         is_caller = connector.role in (Role.CLIENT, Role.GATEWAY)
         if is_caller or self.protocol != PROTOCOL_VERSION:
             return self
@@ -99,12 +95,14 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str, default_port: int) -> Address:
         """Parse "host:port", "host", "[::1]:port" or "::1". Raises ConfigurationError for anything else."""
-        found = re.fullmatch(_ADDRESS, text.strip())
-        port = default_port if found is None or found["port"] is None else int(found["port"])
-        v6 = found and (found["v6"] or found["bare"])
-        if found is None or port > _MAX_PORT or (v6 and ip_version(v6) != 6):
-            raise ConfigurationError(f"address {text!r}: give host:port, with a port up to {_MAX_PORT}.")
-        return cls(v6 or found["host"], port)
+        match = re.fullmatch(_ADDRESS, text.strip())
+        if match is not None:
+            port = default_port if match["port"] is None else int(match["port"])
+            ipv6_host = match["v6"] or match["bare"]
+            is_host_valid = not ipv6_host or ip_version(ipv6_host) == 6
+            if is_host_valid and port <= _MAX_PORT:
+                return cls(ipv6_host or match["host"], port)
+        raise ConfigurationError(f"address {text!r}: give host:port, with a port up to {_MAX_PORT}.")
 
 
 def ip_version(host: str) -> int | None:
@@ -120,90 +118,6 @@ _ADDRESS = (
     r"(?P<bare>[0-9A-Fa-f]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*)"
     r"|(?:\[(?P<v6>[0-9A-Fa-f:.]+)\]|(?P<host>[\w-]{1,63}(?:\.[\w-]{1,63})*\.?))(?::(?P<port>[0-9]{1,5}))?"
 )
-
-_CERT = "RAY_TLS_SERVER_CERT"
-_KEY = "RAY_TLS_SERVER_KEY"
-_CA = "RAY_TLS_CA_CERT"
-
-
-def from_environment() -> tuple[ssl.SSLContext, ssl.SSLContext] | None:
-    """Return TLS contexts for listening and for dialing, from Ray's TLS variables. None unless ``RAY_USE_TLS`` is set.
-
-    Raises ConfigurationError if TLS is asked for but a file is not named, missing or invalid.
-
-    Each side presents Ray's own certificate (``RAY_TLS_SERVER_CERT``, ``RAY_TLS_SERVER_KEY``), and accepts any
-    certificate that the CA in ``RAY_TLS_CA_CERT`` has signed.
-
-    Deliberate deviation: host names are not checked. Members move between nodes, and certificates made for Ray often do
-    not name the dialed address (Ray's own test certificates carry IP addresses as DNS names). Checking host names would
-    stop a relay that has another certificate of the same CA. The handshake stops such a relay instead: its proofs cover
-    the TLS connection (``channel_binding``), which differs on the two sides of a relay.
-    """
-    if os.environ.get("RAY_USE_TLS", "0").lower() not in ("1", "true"):
-        return None
-    for name in (_CERT, _KEY, _CA):
-        path = os.environ.get(name, "")
-        if not path:
-            raise ConfigurationError(f"RAY_USE_TLS is set but {name} is not: set it to the path of a PEM file.")
-        if not os.access(path, os.R_OK):
-            raise ConfigurationError(
-                f"RAY_USE_TLS is set but {name}={path!r} cannot be read: check the path and its permissions."
-            )
-    return _context(ssl.PROTOCOL_TLS_SERVER), _context(ssl.PROTOCOL_TLS_CLIENT)
-
-
-def validities(listening: ssl.SSLContext, dialing: ssl.SSLContext) -> tuple[tuple[int, int], ...]:
-    """Return the Unix times between which the contexts' certificate is valid, and those of its CA's newest.
-
-    ``ssl`` shows only the certificate of a peer, so the two contexts shake hands in memory. The result is empty if they
-    cannot: real connections then fail too, and say why.
-    """
-    there = ssl.MemoryBIO()
-    back = ssl.MemoryBIO()
-    client = dialing.wrap_bio(back, there)
-    server = listening.wrap_bio(there, back, server_side=True)
-    with contextlib.suppress(ssl.SSLError, ValueError):
-        for end in (client, server) * 3:
-            with contextlib.suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-        own: Any = client.getpeercert()
-        found = [own, *(each for each in dialing.get_ca_certs() if each["subject"] == own["issuer"])]
-        seconds = ssl.cert_time_to_seconds
-        first, *others = [(seconds(each["notBefore"]), seconds(each["notAfter"])) for each in found]
-        return first, *sorted(others, key=lambda each: each[1])[-1:]
-    return ()
-
-
-def channel_binding(transport: asyncio.BaseTransport) -> bytes:
-    """Return bytes that only the two ends of one TLS connection share; empty without TLS.
-
-    These bytes are the TLS client's Finished message (RFC 5929's tls-unique). RFC 8446 leaves that undefined for TLS
-    1.3 because of resumed and re-authenticated connections; ours are neither.
-    """
-    tls = transport.get_extra_info("ssl_object")
-    return b"" if tls is None else tls.get_channel_binding("tls-unique") or b""
-
-
-def _context(purpose: int) -> ssl.SSLContext:
-    context = ssl.SSLContext(purpose)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_REQUIRED
-    if purpose == ssl.PROTOCOL_TLS_SERVER:
-        # No session tickets: no connection is resumed, and the log handler in ``logs`` treats any incoming data as a
-        # sign that its receiver has closed.
-        context.num_tickets = 0
-    try:
-        context.load_cert_chain(os.environ[_CERT], os.environ[_KEY])
-    except OSError as error:  # ssl.SSLError is one
-        raise ConfigurationError(
-            f"{_CERT}={os.environ[_CERT]!r} and {_KEY}={os.environ[_KEY]!r} are not a certificate and its key: {error}."
-        ) from error
-    try:
-        context.load_verify_locations(os.environ[_CA])
-    except OSError as error:
-        raise ConfigurationError(f"{_CA}={os.environ[_CA]!r} holds no CA certificate: {error}.") from error
-    return context
 
 
 _NONCE_BYTES = 32
@@ -341,7 +255,13 @@ class ConnectorHandshake:
         mismatch = _mismatch(self._identity, listener)
         if mismatch is not None:
             return _refuse(mismatch, self._identity, listener.protocol, listener.python)
-        transcript = _Transcript(self._identity, listener, self._nonce, message.nonce, self.binding)
+        transcript = _Transcript(
+            connector=self._identity,
+            listener=listener,
+            connector_nonce=self._nonce,
+            listener_nonce=message.nonce,
+            binding=self.binding,
+        )
         # This comes before the proof, so that a probe without the secret can tell members apart.
         if self._expected is not None and listener.member != self._expected:
             text = f"dialed {self._expected}, but {listener.member} answered: ask the directory where it is now."
@@ -386,7 +306,13 @@ class ListenerHandshake:
         mismatch = _mismatch(self._identity, connector)
         if mismatch is not None:
             return _refuse(mismatch, self._identity, connector.protocol, connector.python)
-        self._transcript = _Transcript(connector, self._identity, hello.nonce, self._nonce, self._binding)
+        self._transcript = _Transcript(
+            connector=connector,
+            listener=self._identity,
+            connector_nonce=hello.nonce,
+            listener_nonce=self._nonce,
+            binding=self._binding,
+        )
         proof = _proof(self._secret, _LISTENER_LABEL, self._transcript)
         self._awaits = Proof
         return Step(reply=_encode(Challenge(self._identity, self._nonce, proof)))
@@ -440,8 +366,8 @@ def _read(
     return message
 
 
-def _malformed(what: str) -> Step:
-    return Step(error=ProtocolViolation(f"handshake: the peer sent {what}."), refusal=RefusalReason.MALFORMED)
+def _malformed(description: str) -> Step:
+    return Step(error=ProtocolViolation(f"handshake: the peer sent {description}."), refusal=RefusalReason.MALFORMED)
 
 
 def _refuse(reason: RefusalReason, own: PeerIdentity, protocol: int, python: str) -> Step:

@@ -14,14 +14,8 @@ from typing import Any
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.frames import HEADER_BYTES, frame
-from concoord_ray.net.handshake import (
-    Address,
-    ConnectorHandshake,
-    PeerIdentity,
-    RefusalReason,
-    from_environment,
-    ip_version,
-)
+from concoord_ray.net.handshake import Address, ConnectorHandshake, PeerIdentity, RefusalReason, ip_version
+from concoord_ray.net.tls import load_tls_contexts
 from concoord_ray.paxos.messages import Member, Role
 
 _TIMEOUT_S = 2.0
@@ -30,7 +24,7 @@ _TLS_RECORDS = (b"\x15", b"\x16")
 _MOST_BYTES = 4096
 #: A probe's handshake uses a wrong secret, so it always fails. These reasons show that a member has answered, and that
 #: it may belong to the ensemble.
-_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, RefusalReason.PYTHON)
+_REFUSALS_OF_MEMBER = (RefusalReason.UNAUTHORIZED, RefusalReason.PROTOCOL, RefusalReason.PYTHON)
 
 
 def is_member(address: Address, member: Member, ensemble: str, timeout_s: float) -> bool:
@@ -38,17 +32,20 @@ def is_member(address: Address, member: Member, ensemble: str, timeout_s: float)
 
     The port of a dead member may have gone to any other, also to one of the cluster that asks.
     """
-    contexts = from_environment()
+    contexts = load_tls_contexts()
     handshake = ConnectorHandshake(PeerIdentity(ensemble, Member(Role.CLIENT, 0, 0)), secrets.token_bytes(32), member)
     try:
         with (
             socket.create_connection(address, timeout_s) as plain,
-            contexts[1].wrap_socket(plain) if contexts else plain as connection,
+            contexts.dialing.wrap_socket(plain) if contexts else plain as connection,
             connection.makefile("rb") as stream,
         ):
             connection.sendall(frame(handshake.start()))
             size_bytes = int.from_bytes(stream.read(HEADER_BYTES), "big")
-            return 0 < size_bytes <= _MOST_BYTES and handshake.receive(stream.read(size_bytes)).refusal in _OF_MEMBER
+            if not 0 < size_bytes <= _MOST_BYTES:
+                return False
+            step = handshake.receive(stream.read(size_bytes))
+            return step.refusal in _REFUSALS_OF_MEMBER
     except OSError:
         return False
 
@@ -59,7 +56,7 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
     Nothing is raised if the server does not answer. With ``is_name_checked``, the server's certificate must name the
     IPv4 address that is dialed, as Ray demands.
     """
-    contexts = from_environment()
+    contexts = load_tls_contexts()
     first = _first_byte(address)
     if not first:
         return
@@ -72,7 +69,7 @@ def check_tls(address: Address, *, is_name_checked: bool = False) -> None:
         return
     if first not in _TLS_RECORDS:
         raise ConfigurationError(f"This process uses TLS, and {address} does not: set RAY_USE_TLS alike on both sides.")
-    names = _certified_names(address, contexts[1])
+    names = _certified_names(address, contexts.dialing)
     if is_name_checked and names is not None and ip_version(address.host) == 4 and address.host not in names:
         raise ConfigurationError(
             f"The TLS certificate of {address} does not name {address.host}, so Ray refuses it: add that address to "

@@ -18,7 +18,7 @@ then reads. A command above 256 kB is attached to its messages instead of being 
 - ``client.in_flight_limit.Window``: a process's calls in flight, and the bytes of their arguments.
 - ``service.Backlog``: the commands that the leader has accepted and not yet executed.
 - ``service.Readings``: the reads that the leader has not yet answered.
-- ``roles.messenger.PeerSender``: large values on their way to one member.
+- ``roles.peer_sender.PeerSender``: large values on their way to one member.
 - ``state_machine.calls.Calls.crowded``: the replies that a session has not yet acknowledged.
-- ``roles.replica.Replies``: the replies on their way to one client.
+- ``roles.reply_queues.Replies``: the replies on their way to one client.
 """

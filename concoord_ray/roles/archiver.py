@@ -23,7 +23,8 @@ from msgspec.structs import replace
 from concoord_ray.archive.chain import Chain, fenced_name, time_text
 from concoord_ray.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, Successor, numeric_settings
 from concoord_ray.archive.upload_policy import ChainWriter
-from concoord_ray.disk.files import directory_of, write_file
+from concoord_ray.disk.data_directories import directory_of
+from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.log_segments import Segment

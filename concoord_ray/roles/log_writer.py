@@ -9,8 +9,8 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
-from concoord_ray.disk.files import SnapshotFiles
 from concoord_ray.disk.log_files import LogFiles
+from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.log_segments import Segment

@@ -57,7 +57,7 @@ class Boot(msgspec.Struct, frozen=True):
 
     def data_directory(self, temp_dir: str = "") -> Path:
         """Return the directory for this member's data: in ``storage``, or else in its node's ``temp_dir`` directory."""
-        from concoord_ray.disk.files import directory_of  # noqa: PLC0415  # Clients need no disk.
+        from concoord_ray.disk.data_directories import directory_of  # noqa: PLC0415  # Clients need no disk.
 
         if self.config.storage:
             folder = directory_of(self.config.storage, self.name, self.data_name or self.ensemble)

@@ -10,27 +10,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import secrets
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, Protocol
+from collections.abc import Callable, Iterable, Sequence
 
-import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.errors import StorageBusy, StorageError
+from concoord_ray.errors import StorageError
 from concoord_ray.net.frames import Payload
 from concoord_ray.net.handshake import Address, PeerIdentity
 from concoord_ray.net.peers import PeerHandler, Peers, Target
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
-from concoord_ray.paxos.messages import Ballot, Decisions, Member, Message, P1b, P2a, Role, Send, ordinal_of
+from concoord_ray.paxos.messages import Member, Role, ordinal_of
 from concoord_ray.protocol.client_messages import Burst
 from concoord_ray.protocol.executor_results import Sizes
 from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.roles.fail_stop import FailStop, exit_broken
 from concoord_ray.roles.member_directory import (
     AskDirectory,
     Boot,
@@ -46,8 +42,6 @@ from concoord_ray.roles.wire import URGENT, WireMessage, decode, encode, from_at
 
 logger = logging.getLogger(__name__)
 
-#: The exit status of a role that stopped itself.
-EXIT_BROKEN = 70
 #: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
 AWAY_TICKS = 5
 #: How often a member reports to the registries, and looks for the registries that are not connected.
@@ -59,71 +53,6 @@ SILENT_AFTER_S = 2.5
 #: registry.
 _FORGET_AFTER_S = 60.0
 _REGISTRY = Role.REGISTRY
-#: How often to check whether another process has unlocked a data directory.
-_LOOK_EVERY_S = 1.0
-
-
-class FailStop:
-    """Ends a role when a step or task of it fails. Not thread-safe.
-
-    A role fails as a whole: an exception in any of its steps or tasks ends it (Schlichting and Schneider, *Fail-Stop
-    Processors*, 1983). A core whose step failed half-way is in an undefined state, and must not be stepped again; a
-    task that failed unnoticed would be awaited forever. An event loop would only log such exceptions. So whatever a
-    loop calls (for a connection, a timer, a finished thread) runs through ``step``, and every task is given to
-    ``watch``.
-    """
-
-    def __init__(self, failed: Callable[[BaseException], None]) -> None:
-        """The function ``failed`` ends the role. It may be called more than once, until the role has ended."""
-        self.fail = failed
-        #: Whether a step has failed, so that no other may run.
-        self.is_half_way = False
-
-    def step(self, step: Callable[..., object], *arguments: Any) -> None:
-        """Run a step of the role, unless an earlier one has failed."""
-        if self.is_half_way:
-            return
-        try:
-            step(*arguments)
-        except Exception as error:
-            self.step_failed(error)
-
-    def step_failed(self, error: Exception) -> None:
-        """End the role because a step has raised."""
-        self.is_half_way = True
-        self.fail(error)
-
-    def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
-        """End the role if this task fails. Return the task."""
-        task.add_done_callback(self._ended)
-        return task
-
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self.fail(error)
-
-
-async def begin_again_if_free(messenger: Messenger, mine: Path, has_begun: Callable[[], bool]) -> None:
-    """Restart this member if another process unlocks one of the member's data directories.
-
-    The wait ends without a restart once ``has_begun()`` says that the member takes part in the ensemble.
-
-    The member began with the empty directory ``mine``, because another process still had its data open
-    (``disk.files``). Usually a majority of the others adds such a member to the view. But if all members began without
-    their data, there is no such majority, and they need the data in the directories that were in use.
-    """
-    from concoord_ray.disk.files import is_locked, locked_by_others  # noqa: PLC0415  # Clients need no disk.
-
-    busy = await asyncio.to_thread(locked_by_others, mine)
-    while busy and not has_begun():
-        await asyncio.sleep(_LOOK_EVERY_S)
-        free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
-        if free and not has_begun():
-            exit_broken(
-                messenger.me,
-                StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it."),
-            )
 
 
 class MessageHandler:
@@ -469,168 +398,3 @@ class Messenger(PeerHandler):
         else:
             self._set_ticker(interval_s)
             self._handler.tick(now_s)
-
-
-def exit_broken(member: Member, error: BaseException) -> NoReturn:
-    """End the process of a role that must not go on. Ray restarts it."""
-    logger.critical("%s stops: %s", member, error, exc_info=error)
-    logging.shutdown()
-    os._exit(EXIT_BROKEN)
-
-
-#: A value above this size is large.
-_LARGE_BYTES = 64 << 10
-_WITH_VALUES = frozenset((P1b, P2a, Decisions))
-#: A large value is not sent again until this many retransmission intervals after its last copy has left the process.
-_PATIENCE = 8
-
-
-class SendProgress(Protocol):
-    """An offset in the stream of bytes that is sent to a peer."""
-
-    @property
-    def has_passed(self) -> bool:
-        """Whether all bytes before this offset have left the process, or never will."""
-
-
-class PeerConnections(Protocol):
-    """The connections to peers; implemented by ``net.peers.Peers``."""
-
-    def has_room(self, to: Member, /) -> bool:
-        """Return whether the send queue to a member is short enough to take more data."""
-
-    def send_position(self, to: Member, /) -> SendProgress | None:
-        """Return the offset after the last byte queued for a member, or None if the member is not connected."""
-
-    def send(self, to: Member, payload: Payload, /, *, urgent: bool = False) -> bool:
-        """Send a payload; return False if the member is not connected."""
-
-    def send_now(self, to: Member, payload: bytes, /) -> bool:
-        """Write a payload at once, bypassing the queue. If this returns False, nothing was sent: use ``send``."""
-
-
-#: A slot in a message: the kind of message, its ballot, and the slot.
-_SlotKey = tuple[type[P1b | P2a | Decisions], Ballot | None, int]
-
-
-class _LargeMessage(NamedTuple):
-    """The kind, ballot and slots of a large message."""
-
-    kind: type[P1b | P2a | Decisions]
-    ballot: Ballot | None
-    first: int
-    last: int
-
-    @property
-    def wanted(self) -> _SlotKey:
-        """The key of this message's first slot. The message is not sent while another with that key is in flight."""
-        return self.kind, self.ballot, self.first
-
-    def slots(self) -> Iterator[_SlotKey]:
-        """Return the key of each slot in the message."""
-        return ((self.kind, self.ballot, slot) for slot in range(self.first, self.last + 1))
-
-
-class _InFlight(msgspec.Struct, eq=False):
-    """A large message that was sent, and probably has not arrived yet."""
-
-    large: _LargeMessage
-    end: SendProgress | None
-    left_at_s: float = 0.0
-
-
-class _PeerQueue:
-    """The large messages in flight to one member. Tracking a message takes the same time however many there are."""
-
-    __slots__ = ("_in_flight", "_left", "_waiting")
-
-    def __init__(self) -> None:
-        #: The messages that are still queued in this process, and those that have left it, both in the order sent.
-        self._waiting: deque[_InFlight] = deque()
-        self._left: deque[_InFlight] = deque()
-        #: For each slot, the last message that was sent with it.
-        self._in_flight: dict[_SlotKey, _InFlight] = {}
-
-    def add(self, sent: _InFlight) -> None:
-        """Add a message that was sent."""
-        self._waiting.append(sent)
-        for each in sent.large.slots():
-            self._in_flight[each] = sent
-
-    def update(self, now_s: float, patience_s: float) -> None:
-        """Record which messages have left this process. Forget messages that left at least ``patience_s`` ago."""
-        waiting = self._waiting
-        left = self._left
-        while waiting and ((end := waiting[0].end) is None or end.has_passed):
-            waiting[0].left_at_s = now_s
-            left.append(waiting.popleft())
-        while left and now_s - left[0].left_at_s >= patience_s:
-            arrived = left.popleft()
-            for each in arrived.large.slots():
-                if self._in_flight.get(each) is arrived:
-                    del self._in_flight[each]
-
-    def has(self, wanted: _SlotKey) -> bool:
-        """Return whether a message in flight has this slot."""
-        return wanted in self._in_flight
-
-
-class PeerSender:
-    """Sends a core's messages to peers, and suppresses repeats of a large value that is still on its way.
-
-    The core repeats every message that is not answered within ``retransmit_interval_s``. Sending 50 MB takes longer
-    than that, and the repeats would fill the network. So a large value is not sent while the peer's connection has no
-    room, or while a copy is still queued or has only just left. This is safe, because TCP loses nothing while the
-    connection lasts. If the peer does miss the value, a later repeat or the peer's catch-up delivers it.
-    """
-
-    def __init__(self, peers: PeerConnections, retransmit_interval_s: float) -> None:
-        self._peers = peers
-        self._patience_s = _PATIENCE * retransmit_interval_s
-        self._queues: dict[Member, _PeerQueue] = {}
-
-    def send(self, sends: Sequence[Send], now_s: float) -> None:
-        """Send messages. Skip a large one if its receiver's send queue is full, or a copy is already on its way."""
-        peers = self._peers
-        is_alone = len(sends) == 1
-        for send in sends:
-            message = send.message
-            if type(message) in _WITH_VALUES and (large := _large_message(message)) is not None:
-                self._send_large(send, large, now_s)
-                continue
-            payload = encode(message)
-            for member in send.to:
-                if not (is_alone and peers.send_now(member, payload)):
-                    peers.send(member, payload, urgent=type(message) in URGENT)
-
-    def disconnected(self, member: Member) -> None:
-        """Forget what was in flight to a member: it may be lost."""
-        self._queues.pop(member, None)
-
-    def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:
-        to = [member for member in send.to if self._may_send(member, large, now_s)]
-        payload = to_payload(send.message) if to else b""
-        for member in to:
-            if self._peers.send(member, payload):
-                self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._peers.send_position(member)))
-
-    def _may_send(self, to: Member, large: _LargeMessage, now_s: float) -> bool:
-        queue = self._queues.get(to)
-        if queue is not None:
-            queue.update(now_s, self._patience_s)
-            if queue.has(large.wanted):
-                return False
-        return self._peers.has_room(to)
-
-
-def _large_message(message: Message) -> _LargeMessage | None:
-    """Return the kind, ballot and slots of a message whose values exceed ``_LARGE_BYTES``, else None."""
-    if type(message) is P2a:
-        if len(message.value) > _LARGE_BYTES:
-            return _LargeMessage(P2a, message.ballot, message.slot, message.slot)
-    elif type(message) is P1b:
-        if sum(len(pvalue.value) for pvalue in message.accepted) > _LARGE_BYTES:
-            return _LargeMessage(P1b, message.ballot, message.from_slot, message.from_slot)
-    elif type(message) is Decisions and sum(map(len, message.values)) > _LARGE_BYTES:
-        return _LargeMessage(Decisions, None, message.first_slot, message.first_slot + len(message.values) - 1)
-    return None

@@ -17,8 +17,9 @@ import time
 from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.roles.fail_stop import exit_broken
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messenger import SILENT_AFTER_S, MessageHandler, Messenger, exit_broken
+from concoord_ray.roles.messenger import SILENT_AFTER_S, MessageHandler, Messenger
 from concoord_ray.roles.wire import WireMessage, encode
 
 logger = logging.getLogger(__name__)

@@ -24,8 +24,8 @@ from concoord_ray.protocol.saved_state import SavedState, value_with
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
+from concoord_ray.roles.fail_stop import FailStop
 from concoord_ray.roles.member_directory import Boot
-from concoord_ray.roles.messenger import FailStop
 from concoord_ray.roles.supervisor import Supervisor
 
 _TICK_INTERVAL_S = 0.02

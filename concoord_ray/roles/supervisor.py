@@ -61,9 +61,9 @@ from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, he
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.executor_process import ExecutorProcess
+from concoord_ray.roles.fail_stop import FailStop
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryGrowth, MemoryUse
-from concoord_ray.roles.messenger import FailStop
 from concoord_ray.roles.slow_log import SlowLog
 
 logger = logging.getLogger(__name__)

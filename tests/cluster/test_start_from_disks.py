@@ -23,7 +23,7 @@ from concoord_ray.cluster.start_from_disks import choose_run, find_data
 from concoord_ray.cluster.state_on_disks import decided_values
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import Stored
-from concoord_ray.disk.files import HAS_BEGUN
+from concoord_ray.disk.snapshot_files import HAS_BEGUN
 from concoord_ray.errors import ConfigurationError, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size

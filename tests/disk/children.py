@@ -10,7 +10,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-from concoord_ray.disk.files import SnapshotFiles
+from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record, Truncated
 from tests.disk.pieces import START, accepted, opened, small_segments

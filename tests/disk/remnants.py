@@ -10,7 +10,8 @@ import msgspec
 
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import EnsembleMetadata
-from concoord_ray.disk.files import SnapshotFiles, directory_of
+from concoord_ray.disk.data_directories import directory_of
+from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.paxos.messages import Accepted, Joined, Member, Record, Role, Truncated, View, stop_sign
 from tests.disk.pieces import HIGH, accepted, opened
 

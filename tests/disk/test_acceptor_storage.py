@@ -11,7 +11,7 @@ import pytest
 
 from concoord_ray.disk import vote_log
 from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
-from concoord_ray.disk.files import sync_data
+from concoord_ray.disk.durable_writes import sync_data
 from concoord_ray.disk.vote_log import segment_paths
 from concoord_ray.errors import StorageError, StorageFailed
 from concoord_ray.paxos.acceptor import Acceptor

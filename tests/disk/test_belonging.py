@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.disk.acceptor_state import DataIdentity
-from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.acceptor_storage import Watermark, read_votes, set_aside
+from concoord_ray.disk.acceptor_storage import read_votes, set_aside
+from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.watermark import Watermark
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Promised, Record, Role
 from tests.disk.pieces import HIGH, START, accepted, accepted_slots, crashed, opened, records

@@ -12,9 +12,10 @@ from unittest.mock import patch
 import pytest
 
 from concoord_ray.disk.acceptor_state import DataIdentity
-from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.acceptor_storage import Watermark, WatermarkRecord, read_votes, read_watermark, set_aside
+from concoord_ray.disk.acceptor_storage import read_votes, set_aside
 from concoord_ray.disk.vote_log import read_segment, segment_paths
+from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.watermark import Watermark, WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Record, Role, Truncated
 from tests.disk.pieces import HIGH, START, accepted, flipped, last_segment, opened, records, small_segments
@@ -158,7 +159,7 @@ def synced_watermarks(directory: Path) -> Iterator[list[bytes]]:
         os.fsync(descriptor)
         synced.append((directory / WATERMARK).read_bytes())
 
-    with patch("concoord_ray.disk.acceptor_storage.sync", sync):
+    with patch("concoord_ray.disk.watermark.sync", sync):
         yield synced
 
 

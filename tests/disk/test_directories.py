@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.disk.acceptor_storage import retire_data
-from concoord_ray.disk.files import DirectoryLock, directories_of, locked_by_others, open_furthest
+from concoord_ray.disk.data_directories import DirectoryLock, directories_of, locked_by_others, open_furthest
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Role
 

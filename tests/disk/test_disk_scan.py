@@ -10,8 +10,9 @@ import pytest
 from concoord_ray.cluster import node_disk
 from concoord_ray.cluster.node_disk import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.disk.acceptor_state import DataIdentity
-from concoord_ray.disk.acceptor_storage import Votes, Watermark, set_aside
-from concoord_ray.disk.files import DataDirectory, DirectoryLock, directories_of, is_locked
+from concoord_ray.disk.acceptor_storage import Votes, set_aside
+from concoord_ray.disk.data_directories import DataDirectory, DirectoryLock, directories_of, is_locked
+from concoord_ray.disk.watermark import Watermark
 from concoord_ray.paxos.messages import Role
 from tests.disk.children import child
 from tests.disk.pieces import HIGH, accepted_slots, flip, last_segment, opened
@@ -239,7 +240,7 @@ def test_the_newest_intact_snapshot_in_all_directories_of_a_replica_counts(disk:
 
 def test_no_snapshot_counts_if_the_newest_has_another_format(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
-        later.setattr("concoord_ray.disk.files.FILE_FORMAT", 99)
+        later.setattr("concoord_ray.disk.snapshot_format.FILE_FORMAT", 99)
         disk.save(0, 9)
     disk.save(0, 5)
     kept = scanned(disk)

@@ -13,8 +13,8 @@ import pytest
 from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Record
-from concoord_ray.roles import acceptor
-from concoord_ray.roles.acceptor import GroupCommit
+from concoord_ray.roles import group_commit
+from concoord_ray.roles.group_commit import GroupCommit
 from concoord_ray.roles.metric_definitions import SYNC_DURATION
 from tests.disk.pieces import START, accepted, accepted_slots, opened, records
 from tests.integration.waiting import until_async
@@ -198,8 +198,8 @@ async def test_submissions_without_records_are_not_released_after_a_failure(scen
 
 
 async def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acceptor, "_INLINE_AFTER_COMMITS", 2)
-    monkeypatch.setattr(acceptor, "_QUICK_COMMIT_S", 0.2)
+    monkeypatch.setattr(group_commit, "_INLINE_AFTER_COMMITS", 2)
+    monkeypatch.setattr(group_commit, "_QUICK_COMMIT_S", 0.2)
     threads: list[int] = []
     released: list[int] = []
     failures: list[BaseException] = []
@@ -228,7 +228,7 @@ async def test_submissions_without_records_do_not_make_a_disk_look_quick(scene: 
     scene.submit("a", accepted(0))
     await scene.disk.has_begun()
     scene.submit("b")
-    await asyncio.sleep(5 * acceptor._QUICK_COMMIT_S)
+    await asyncio.sleep(5 * group_commit._QUICK_COMMIT_S)
     scene.disk.may_end.release()
     await scene.until_released(2)
     assert scene.group._quick_commits == 0

@@ -14,7 +14,7 @@ import pytest
 
 from concoord_ray.cluster.node_disk import NO_SNAPSHOT, NodeData, scan_disk
 from concoord_ray.cluster.start_from_disks import choose_run
-from concoord_ray.disk.files import SnapshotFiles
+from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.paxos.messages import Role
 from tests.disk.pieces import flip
 from tests.disk.remnants import ENSEMBLE, FIRST, NAME, Disk, view

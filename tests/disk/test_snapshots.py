@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk import files as storage_files
-from concoord_ray.disk.files import FileHeader, SnapshotFiles, checked_target, read_file, write_file
+from concoord_ray.disk import snapshot_files, snapshot_format
+from concoord_ray.disk.snapshot_files import SnapshotFiles
+from concoord_ray.disk.snapshot_format import FileHeader, checked_target, read_file, write_file
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.protocol.chunks import ChunkedBytes
 from tests.disk.pieces import flipped
@@ -50,7 +51,7 @@ def test_chunked_bytes_are_written_like_bytes(tmp_path: Path) -> None:
 
 def test_concurrent_writes_of_one_file_do_not_mix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two backups to one path do this."""
-    path, blocks = tmp_path / "backup", storage_files.blocks_of
+    path, blocks = tmp_path / "backup", snapshot_format.blocks_of
 
     def interrupted(pieces: Iterable[bytes]) -> Iterator[memoryview]:
         first, *rest = blocks(pieces)
@@ -60,7 +61,7 @@ def test_concurrent_writes_of_one_file_do_not_mix(tmp_path: Path, monkeypatch: p
         assert read_file(path)[1] == b"the other" * 1000
         yield from rest
 
-    monkeypatch.setattr(storage_files, "blocks_of", interrupted)
+    monkeypatch.setattr(snapshot_format, "blocks_of", interrupted)
     write_file(path, b"one" * 5000, ensemble="e", slot=1)
     assert read_file(path)[1] == b"one" * 5000
     assert names(tmp_path) == ["backup"]
@@ -140,7 +141,7 @@ def test_damaged_snapshots_are_set_aside_and_the_previous_one_is_read(
             files.write(slot, b"at %d" % slot)
         (tmp_path / name(3)).write_bytes(b"torn")
         (tmp_path / name(2)).write_bytes((tmp_path / name(1)).read_bytes())
-        with caplog.at_level(logging.WARNING, logger=storage_files.__name__):
+        with caplog.at_level(logging.WARNING, logger=snapshot_files.__name__):
             assert files.newest() == (1, b"at 1")
         assert f"{name(3)}: it does not start with a snapshot header" in caplog.text
         assert f"{name(2)}: it holds the snapshot of slot 1" in caplog.text
@@ -174,7 +175,7 @@ def test_a_failed_fsync_leaves_no_file(tmp_path: Path, monkeypatch: pytest.Monke
     with opened(tmp_path) as files:
         files.write(1, b"first")
         with monkeypatch.context() as patched:
-            patched.setattr("concoord_ray.disk.files.sync", fail)
+            patched.setattr("concoord_ray.disk.durable_writes.sync", fail)
             with pytest.raises(StorageFailed, match=rf"{name(2)}: .*Input/output error.*Fix the disk"):
                 files.write(2, b"second")
         assert names(tmp_path) == [name(1)]
@@ -202,7 +203,7 @@ def test_another_python_version_is_refused_and_its_file_left_alone(
 
     with opened(tmp_path) as files:
         with monkeypatch.context() as patched:
-            patched.setattr(storage_files, "FileHeader", from_the_future)
+            patched.setattr(snapshot_format, "FileHeader", from_the_future)
             files.write(1, b"pickled")
         with pytest.raises(StorageError, match=rf"written by Python 3\.{sys.version_info.minor + 1}"):
             files.newest()
@@ -212,7 +213,7 @@ def test_another_python_version_is_refused_and_its_file_left_alone(
 def test_another_format_is_refused_and_its_file_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with opened(tmp_path) as files:
         with monkeypatch.context() as patched:
-            patched.setattr(storage_files, "FILE_FORMAT", 99)
+            patched.setattr(snapshot_format, "FILE_FORMAT", 99)
             files.write(1, b"of tomorrow")
         with pytest.raises(StorageError, match="is of format 99, not 1 to"):
             files.newest()

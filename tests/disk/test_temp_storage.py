@@ -19,7 +19,8 @@ import pytest
 
 from concoord_ray.disk import journal, vote_log
 from concoord_ray.disk.journal import Journal, Limits, read_all_votes, read_journal
-from concoord_ray.disk.temp_storage import TempSnapshots, sweep, tail_of, temp_dir_of
+from concoord_ray.disk.temp_snapshots import TempSnapshots
+from concoord_ray.disk.temp_storage import sweep, tail_of, temp_dir_of
 from concoord_ray.errors import StorageBusy
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Promised, Record, Truncated

@@ -21,9 +21,12 @@ from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import RunInfo
 from concoord_ray.cluster import disk_scan, gcs, members, node_disk, start_from_disks
 from concoord_ray.cluster.initial_snapshot import check_kept_calls, unobserved
-from concoord_ray.disk import acceptor_storage, files
 from concoord_ray.disk.acceptor_storage import read_votes
+from concoord_ray.disk.data_directories import LOCK_NAME
+from concoord_ray.disk.snapshot_files import snapshot_path
+from concoord_ray.disk.snapshot_format import OtherFormat, read_file, write_file
 from concoord_ray.disk.sqlite_votes import DATABASE_NAME
+from concoord_ray.disk.watermark import Watermark, read_watermark
 from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
 from concoord_ray.paxos.messages import stop_sign
 from concoord_ray.protocol.commands import (
@@ -88,13 +91,13 @@ def contents(folder: Path) -> dict[Path, bytes]:
 
 
 def is_transient(path: Path) -> bool:
-    return path.name.endswith(("-shm", files.LOCK_NAME)) or not path.stat().st_size
+    return path.name.endswith(("-shm", LOCK_NAME)) or not path.stat().st_size
 
 
 @pytest.fixture(scope="module")
 def snapshot() -> bytes:
     """A snapshot that the last release has written."""
-    return files.read_file(GOLDEN.with_suffix(".backup"))[1]
+    return read_file(GOLDEN.with_suffix(".backup"))[1]
 
 
 @pytest.fixture
@@ -191,7 +194,10 @@ def test_an_acceptor_does_not_open_the_votes_of_the_last_release(crashed: Path, 
     assert votes is not None
     assert votes.format == LAST_FORMAT
     assert votes.needed_below > SavedState.of(snapshot).next_slot
-    with pytest.raises(files.OtherFormat, match="an earlier release"), opened(crashed / "acceptor-0", ensemble="here"):
+    with (
+        pytest.raises(OtherFormat, match="an earlier release"),
+        opened(crashed / "acceptor-0", ensemble="here"),
+    ):
         pass
     assert contents(crashed) == before
 
@@ -214,9 +220,9 @@ def test_damage_to_the_database_of_the_last_release_is_detected(crashed: Path, s
 
 
 def test_a_database_of_the_last_release_that_lacks_acknowledged_commits_is_detected(crashed: Path) -> None:
-    mark = acceptor_storage.read_watermark(crashed / "acceptor-0")
+    mark = read_watermark(crashed / "acceptor-0")
     assert mark is not None
-    with closing(acceptor_storage.Watermark(crashed / "acceptor-0", mark.identity)) as watermark:
+    with closing(Watermark(crashed / "acceptor-0", mark.identity)) as watermark:
         watermark.raise_to(mark.position + 1)
     with pytest.raises(StorageCorrupt, match="was acknowledged"):
         read_votes(crashed / "acceptor-0")
@@ -245,12 +251,13 @@ class Stopped:
         machine = client.log.machines[0]
         self.slot = machine.next_slot
         self._disk.save(0, self.slot - 1)
-        path = self._disk.save(1, self.slot) / files.snapshot_path(Path(), self.slot)
-        files.write_file(path, in_format(bytes(machine.snapshot()), version), ensemble="here", slot=self.slot)
+        path = self._disk.save(1, self.slot) / snapshot_path(Path(), self.slot)
+        write_file(path, in_format(bytes(machine.snapshot()), version), ensemble="here", slot=self.slot)
         earlier = accepted(self.slot - 1, slot_at(1000, calling(1, "add")))
         later = [accepted(slot, value) for slot, value in enumerate(values, self.slot)]
         with self._monkeypatch.context() as patch:
-            patch.setattr(acceptor_storage, "FILE_FORMAT", version)
+            patch.setattr("concoord_ray.disk.acceptor_storage.FILE_FORMAT", version)
+            patch.setattr("concoord_ray.disk.watermark.FILE_FORMAT", version)
             for index in range(3):
                 self._disk.vote(index, FIRST, earlier, *(later if index else ()))
 

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 import pytest
 
-from concoord_ray.net import peers
 from concoord_ray.net.sockets import new_event_loop
 from tests.net.ends import run
 
@@ -22,5 +21,5 @@ def run_coroutine(request: pytest.FixtureRequest) -> Callable[..., object]:
 @pytest.fixture(autouse=True)
 def quick_to_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pause before a lost connection is dialed again."""
-    monkeypatch.setattr(peers, "_RECONNECT_MIN_S", 0.01)
-    monkeypatch.setattr(peers, "_RECONNECT_MAX_S", 0.05)
+    monkeypatch.setattr("concoord_ray.net.dialer._RECONNECT_MIN_S", 0.01)
+    monkeypatch.setattr("concoord_ray.net.dialer._RECONNECT_MAX_S", 0.05)

@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
-from concoord_ray.net import peers
+from concoord_ray.net import listener
 from concoord_ray.net.connection import Connection, Handler
+from concoord_ray.net.dialer import Dialer
 from concoord_ray.net.handshake import Address, PeerIdentity, RefusalReason
-from concoord_ray.net.peers import Dialer
 from concoord_ray.net.sockets import bind
 from concoord_ray.paxos.messages import Member, Role
 
@@ -108,7 +108,14 @@ class Bench:
     ) -> None:
         self.transport = transport or FakeTransport()
         self.gone: list[Connection] = []
-        self.connection = Connection(self.transport, CLIENT, False, max_frame_bytes, handler, self.gone.append)
+        self.connection = Connection(
+            self.transport,
+            CLIENT,
+            dialed=False,
+            max_frame_bytes=max_frame_bytes,
+            handler=handler,
+            gone=self.gone.append,
+        )
         self.connection.begin(b"")
 
 
@@ -118,7 +125,7 @@ async def turn() -> None:
     await asyncio.sleep(0)
 
 
-class Listener(peers.Listener):
+class Listener(listener.Listener):
     """A listener for ``REPLICA`` that counts its refusals by reason. ``async with`` closes it."""
 
     def __init__(self, handler: Handler | None = None, *, identity: PeerIdentity = REPLICA, tls: Any = None) -> None:

@@ -10,9 +10,9 @@ import socket
 import pytest
 
 from concoord_ray.errors import ConfigurationError, Unauthorized
-from concoord_ray.net import connection, peers
+from concoord_ray.net import connection
+from concoord_ray.net.dialer import Backoff
 from concoord_ray.net.handshake import Address, PeerIdentity
-from concoord_ray.net.peers import Backoff
 from concoord_ray.paxos.messages import Member, Role
 from tests.net.ends import CLIENT, REPLICA, SECRET, Listener, Pair, Recorder, dialing, until
 
@@ -72,7 +72,7 @@ async def test_a_lost_connection_is_dialed_again() -> None:
 
 
 async def test_a_connection_that_closes_at_once_is_dialed_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "_RECONNECT_MIN_S", 1000.0)
+    monkeypatch.setattr("concoord_ray.net.dialer._RECONNECT_MIN_S", 1000.0)
     async with Pair() as pair:
         pair.server.connections[0].close()
         await until(lambda: len(pair.client.ended) == 1)
@@ -125,7 +125,7 @@ async def test_a_refused_dialer_reports_the_error_and_waits(
 
 
 async def test_a_refused_dialer_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "_REFUSED_RETRY_S", 0.02)
+    monkeypatch.setattr("concoord_ray.net.dialer._REFUSED_RETRY_S", 0.02)
     async with Listener() as listener, dialing(await listener.listen(), secret=b"w" * 32):
         await until(lambda: listener.refused.total() >= 3)
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net import connection, peers
+from concoord_ray.net import connection
 from concoord_ray.net.frames import frame
 from concoord_ray.net.handshake import Address, ConnectorHandshake, Hello, RefusalReason
 from tests.net.ends import CLIENT, SECRET, Listener, Pair, Recorder, Stranger, run, until
@@ -83,8 +83,8 @@ async def test_a_handshake_may_arrive_byte_by_byte() -> None:
 
 
 async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
-    monkeypatch.setattr(peers, "_PATIENCE_S", 60.0)
+    monkeypatch.setattr("concoord_ray.net.listener._MAX_HANDSHAKES", 2)
+    monkeypatch.setattr("concoord_ray.net.listener._PATIENCE_S", 60.0)
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 600.0)
     async with Listener() as listener:
         address = await listener.listen()
@@ -103,8 +103,8 @@ async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.Monke
 
 
 async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
-    monkeypatch.setattr(peers, "_PATIENCE_S", 0.1)
+    monkeypatch.setattr("concoord_ray.net.listener._MAX_HANDSHAKES", 2)
+    monkeypatch.setattr("concoord_ray.net.listener._PATIENCE_S", 0.1)
     async with Listener() as listener:
         address = await listener.listen()
         silent = [await Stranger.to(address), await Stranger.to(address)]
@@ -120,7 +120,7 @@ async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.Mon
 
 
 async def test_authenticated_connections_do_not_count_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 1)
+    monkeypatch.setattr("concoord_ray.net.listener._MAX_HANDSHAKES", 1)
     async with Pair() as pair:
         assert len(pair.listener._handshakes) == 0
 
@@ -175,7 +175,7 @@ async def test_accepting_is_retried_after_running_out_of_file_descriptors(
         return accept(listening)
 
     monkeypatch.setattr(socket.socket, "accept", failing_accept)
-    monkeypatch.setattr(peers, "_ACCEPT_PAUSE_S", 0.01)
+    monkeypatch.setattr("concoord_ray.net.listener._ACCEPT_PAUSE_S", 0.01)
     async with Pair() as pair:
         assert len(pair.server.connections) == 1
     assert caplog.text.count("Too many open files; trying again") == 2

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net import connection, handshake, peers, probe
+from concoord_ray.net import connection, probe
+from concoord_ray.net.dialer import Dialer
 from concoord_ray.net.handshake import Address, RefusalReason
-from concoord_ray.net.peers import Dialer
+from concoord_ray.net.tls import channel_binding, load_tls_contexts
 from tests.net.ends import CLIENT, MAX_FRAME_BYTES, REPLICA, SECRET, Listener, Recorder, Stranger, dialing, until
 from tests.support.certificates import use
 
@@ -23,14 +24,14 @@ Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
 def contexts(monkeypatch: pytest.MonkeyPatch, certificates: Path) -> Contexts | None:
     """The listener's context and the dialer's."""
     use(monkeypatch, certificates)
-    return handshake.from_environment()
+    return load_tls_contexts()
 
 
 def test_without_rays_variable_there_is_no_tls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAY_USE_TLS", raising=False)
-    assert handshake.from_environment() is None
+    assert load_tls_contexts() is None
     monkeypatch.setenv("RAY_USE_TLS", "0")
-    assert handshake.from_environment() is None
+    assert load_tls_contexts() is None
 
 
 @pytest.mark.parametrize("name", ["RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT"])
@@ -40,14 +41,14 @@ def test_errors_name_missing_and_invalid_certificate_files(
     use(monkeypatch, certificates)
     monkeypatch.delenv(name)
     with pytest.raises(ConfigurationError, match=f"{name} is not: set it"):
-        handshake.from_environment()
+        load_tls_contexts()
     monkeypatch.setenv(name, str(tmp_path / "absent.pem"))
     with pytest.raises(ConfigurationError, match=f"{name}=.*absent.pem.*cannot be read"):
-        handshake.from_environment()
+        load_tls_contexts()
     (tmp_path / "garbage.pem").write_text("garbage")
     monkeypatch.setenv(name, str(tmp_path / "garbage.pem"))
     with pytest.raises(ConfigurationError, match=f"{name}=.*garbage.pem"):
-        handshake.from_environment()
+        load_tls_contexts()
 
 
 async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
@@ -61,7 +62,7 @@ async def test_frames_go_both_ways_over_tls(contexts: Contexts) -> None:
             connection.send(payload)
         await until(lambda: len(client.payloads) == len(sent))
         assert client.payloads == sent
-        assert handshake.channel_binding(connection._transport)
+        assert channel_binding(connection._transport)
     assert client.ended == [connection]
 
 
@@ -73,8 +74,8 @@ async def test_every_tls_connection_has_its_own_binding(contexts: Contexts) -> N
         for dialer in dialers:
             dialer.dial(address)
         await until(lambda: len(client.connections) == len(server.connections) == 3)
-        ours = {handshake.channel_binding(connection._transport) for connection in client.connections}
-        theirs = {handshake.channel_binding(connection._transport) for connection in server.connections}
+        ours = {channel_binding(connection._transport) for connection in client.connections}
+        theirs = {channel_binding(connection._transport) for connection in server.connections}
         assert ours == theirs
         assert len(ours) == 3
         for dialer in dialers:
@@ -86,9 +87,9 @@ async def test_a_certificate_of_another_ca_is_refused(
     monkeypatch: pytest.MonkeyPatch, certificates: Path, foreign_certificates: Path
 ) -> None:
     use(monkeypatch, certificates)
-    ours = handshake.from_environment()
+    ours = load_tls_contexts()
     use(monkeypatch, foreign_certificates)
-    theirs = handshake.from_environment()
+    theirs = load_tls_contexts()
     assert ours is not None
     assert theirs is not None
     async with Listener(tls=ours[0]) as listener, dialing(await listener.listen(), tls=theirs[1]) as dialer:
@@ -114,9 +115,9 @@ async def test_connections_without_tls_are_refused_by_a_tls_port(
     contexts: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "HANDSHAKE_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(peers, "HANDSHAKE_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(peers, "_PATIENCE_S", 0.01)
-    monkeypatch.setattr(peers, "_MAX_HANDSHAKES", 2)
+    monkeypatch.setattr("concoord_ray.net.listener.HANDSHAKE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr("concoord_ray.net.listener._PATIENCE_S", 0.01)
+    monkeypatch.setattr("concoord_ray.net.listener._MAX_HANDSHAKES", 2)
     async with Listener(tls=contexts[0]) as listener:
         address = await listener.listen()
         garbage, mute, one_more = [await Stranger.to(address) for _ in range(3)]

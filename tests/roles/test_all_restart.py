@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.disk.files import replace_file
+from concoord_ray.disk.durable_writes import replace_file
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
 from tests.integration.waiting import until
@@ -49,7 +49,7 @@ def no_snapshot_is_written(fault: str) -> Iterator[None]:
         replace_file(*arguments, **more)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("concoord_ray.disk.temp_storage.replace_file", write)
+        patch.setattr("concoord_ray.disk.temp_snapshots.replace_file", write)
         patch.setattr("concoord_ray.disk.temp_storage._STALLED_S", 0.05)
         try:
             yield

@@ -16,8 +16,9 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Leading
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.roles import messenger
+from concoord_ray.roles.fail_stop import FailStop
 from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messenger import FailStop, MessageHandler, Messenger
+from concoord_ray.roles.messenger import MessageHandler, Messenger
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.wire import WireMessage, encode
 from tests.integration.waiting import until_async

@@ -15,6 +15,7 @@ from concoord_ray.cluster.placement import observed_in
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.net import handshake
+from concoord_ray.net.tls import load_tls_contexts, validities
 from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Member, Role
@@ -108,9 +109,9 @@ def test_a_certificate_is_warned_of_in_the_last_tenth_of_its_life(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificates.use(monkeypatch, certificates.make_certificates(tmp_path))
-    contexts = handshake.from_environment()
+    contexts = load_tls_contexts()
     assert contexts is not None
-    report = replace(REPORT, certificates=handshake.validities(*contexts))
+    report = replace(REPORT, certificates=validities(*contexts))
     assert [end_s - begin_s for begin_s, end_s in report.certificates] == pytest.approx([2 * 86_400] * 2, abs=5)
     for share, count in ((0.89, 0), (0.91, 1)):
         monkeypatch.setattr(time, "time", lambda: report.certificates[0][0] + share * 2 * 86_400)  # noqa: B023

@@ -11,7 +11,7 @@ import pytest
 
 from concoord_ray.cli.ls import sizes_as_text
 from concoord_ray.config import Config
-from concoord_ray.disk.files import SnapshotFiles, snapshot_path
+from concoord_ray.disk.snapshot_files import SnapshotFiles, snapshot_path
 from concoord_ray.objects import Map
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete

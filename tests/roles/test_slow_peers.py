@@ -12,8 +12,8 @@ from concoord_ray.net.frames import Payload
 from concoord_ray.paxos.messages import Ballot, Decisions, Heartbeat, Member, P1b, P2a, Ping, PValue, Role, Send
 from concoord_ray.protocol.client_messages import Kept, Leading, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import Entry, Outcome
-from concoord_ray.roles.messenger import PeerSender
-from concoord_ray.roles.replica import Replies
+from concoord_ray.roles.peer_sender import PeerSender
+from concoord_ray.roles.reply_queues import Replies
 from concoord_ray.roles.wire import decode
 from tests.support.payloads import joined
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot

@@ -6,13 +6,13 @@ import asyncio
 import threading
 from pathlib import Path
 
-from concoord_ray.disk.files import SnapshotFiles
+from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.replication.snapshot_transfer import Snapshot
-from concoord_ray.roles.messenger import FailStop
-from concoord_ray.roles.replica import SnapshotStore
+from concoord_ray.roles.fail_stop import FailStop
+from concoord_ray.roles.snapshot_store import SnapshotStore
 from tests.support.roles import boot, process_info
 
 PATIENCE_S = 10.0

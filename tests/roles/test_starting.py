@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.files import is_locked
+from concoord_ray.disk.data_directories import is_locked
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo, decode_manifest
-from concoord_ray.disk.files import parse_file
+from concoord_ray.disk.snapshot_format import parse_file
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.decoding import decode_batch

@@ -348,7 +348,7 @@ class Saved(NamedTuple):
 
 
 class SnapshotDisk:
-    """The newest two snapshots of one replica, each complete, as ``disk.files`` keeps them.
+    """The newest two snapshots of one replica, each complete, as ``disk.snapshot_files`` keeps them.
 
     A write takes a while. If the host crashes meanwhile, the snapshot is there or not. A damaged snapshot is detected,
     and the one before it is used.

@@ -20,12 +20,15 @@ from typing import Any, Protocol
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import DataIdentity, EnsembleMetadata, Stored
-from concoord_ray.disk.acceptor_storage import WATERMARK_FILE, DurableStorage
-from concoord_ray.disk.files import SnapshotFiles, newest_first, read_file, slot_of
+from concoord_ray.disk.acceptor_storage import DurableStorage
 from concoord_ray.disk.journal import Journal, Limits, read_journal
 from concoord_ray.disk.log_files import LogFiles
-from concoord_ray.disk.temp_storage import TempSnapshots, tail_of
+from concoord_ray.disk.snapshot_files import SnapshotFiles, newest_first, slot_of
+from concoord_ray.disk.snapshot_format import read_file
+from concoord_ray.disk.temp_snapshots import TempSnapshots
+from concoord_ray.disk.temp_storage import tail_of
 from concoord_ray.disk.vote_log import write_at as real_write
+from concoord_ray.disk.watermark import WATERMARK_FILE
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.net.frames import Payload
@@ -41,7 +44,8 @@ from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messenger import Messenger, PeerSender
+from concoord_ray.roles.messenger import Messenger
+from concoord_ray.roles.peer_sender import PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive

@@ -19,7 +19,8 @@ from unittest.mock import patch
 
 import msgspec
 
-from concoord_ray.disk.journal import Journal, _Tail
+from concoord_ray.disk.journal import Journal
+from concoord_ray.disk.journal_tail import Tail
 from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.paxos import log
 from concoord_ray.paxos.acceptor import Acceptor
@@ -31,7 +32,7 @@ from concoord_ray.paxos.replica import EpochSync, Replica
 from concoord_ray.replication import snapshot_transfer
 from concoord_ray.replication.leadership_transfer import Stall
 from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
-from concoord_ray.roles import messenger
+from concoord_ray.roles import peer_sender
 from tests.sim import cluster
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit
@@ -388,8 +389,8 @@ def _outlives_its_node(self: NodeDisk) -> Any:
     return self.root / "temp_dir"
 
 
-@mutant(_Tail, "add", Kind.FULL, "AnswersAreDurable", seeds=100)
-def _forgets_the_end(original: Any, self: _Tail, *arguments: Any) -> None:
+@mutant(Tail, "add", Kind.FULL, "AnswersAreDurable", seeds=100)
+def _forgets_the_end(original: Any, self: Tail, *arguments: Any) -> None:
     """The tail of a journal does not say where the answered records end."""
     original(self, *arguments)
     self._numbers[1] = 0
@@ -406,13 +407,13 @@ def _ignores_a_stall(*_: Any) -> None:
 # Large values.
 
 
-@mutant(messenger, "URGENT", Kind.THIN, "Liveness", seeds=20)
+@mutant(peer_sender, "URGENT", Kind.THIN, "Liveness", seeds=20)
 def _nothing_is_urgent() -> frozenset[type]:
     """Heartbeats queue behind large values."""
     return frozenset()
 
 
-@mutant(messenger.PeerSender, "_may_send", Kind.THIN, "Liveness", seeds=100)
+@mutant(peer_sender.PeerSender, "_may_send", Kind.THIN, "Liveness", seeds=100)
 def _always_sends(*_: Any) -> bool:
     """A message in flight is sent again."""
     return True

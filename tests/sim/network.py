@@ -152,7 +152,7 @@ class _Connection:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A place in what one end of a connection sends: implements ``roles.messenger.SendProgress``."""
+    """A place in what one end of a connection sends: implements ``roles.peer_sender.SendProgress``."""
 
     connection: _Connection
     to: Member

@@ -16,7 +16,8 @@ from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, Replica
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP
 from concoord_ray.replication.snapshot_transfer import SnapshotSchedule, StateMessage
-from concoord_ray.roles.messenger import AWAY_TICKS, PeerSender
+from concoord_ray.roles.messenger import AWAY_TICKS
+from concoord_ray.roles.peer_sender import PeerSender
 from concoord_ray.roles.replica import TICK_INTERVAL_S
 from concoord_ray.roles.wire import decode
 from tests.sim.cluster import Cluster
@@ -33,7 +34,7 @@ _WINDOW_BYTES = 1 << 20
 
 
 class SimulatedPeers:
-    """Implements ``roles.messenger.PeerConnections``. ``find`` returns the member that a message really reaches."""
+    """Implements ``roles.peer_sender.PeerConnections``. ``find`` returns the member that a message really reaches."""
 
     def __init__(self, me: Member, network: Network, find: Callable[[Member], Member] = lambda member: member) -> None:
         self._me = me

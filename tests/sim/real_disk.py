@@ -23,8 +23,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.acceptor_storage import DurableStorage, Watermark, read_watermark, set_aside
+from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
+from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.watermark import Watermark, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import (
     Accepted,

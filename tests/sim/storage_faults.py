@@ -26,9 +26,9 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 from concoord_ray.disk import acceptor_storage, vote_log
-from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.files import LOCK_NAME
+from concoord_ray.disk.data_directories import LOCK_NAME
 from concoord_ray.disk.vote_log import SEGMENT_PREFIX, write_at
+from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
 
 #: More steps than opening a storage takes.
 OPENING_STEPS = 30

@@ -9,8 +9,9 @@ from unittest.mock import patch
 
 from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.disk.acceptor_state import AcceptorState, Stored
-from concoord_ray.disk.acceptor_storage import DurableStorage, WatermarkRecord, read_watermark
+from concoord_ray.disk.acceptor_storage import DurableStorage
 from concoord_ray.disk.vote_log import SegmentFile, VoteLog
+from concoord_ray.disk.watermark import WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
 from tests.sim.mutants import mutant

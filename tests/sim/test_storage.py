@@ -18,8 +18,9 @@ import pytest
 
 from concoord_ray.disk import vote_log
 from concoord_ray.disk.acceptor_state import DataIdentity
-from concoord_ray.disk.acceptor_storage import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.acceptor_storage import DurableStorage, Watermark
+from concoord_ray.disk.acceptor_storage import DurableStorage
+from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.disk.watermark import Watermark
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Promised, Record, Role, Truncated
 from tests.disk.pieces import HIGH, START, VIEW, accepted, last_segment, opened, records

@@ -14,7 +14,7 @@ import pytest
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.protocol.client_messages import Burst
-from concoord_ray.roles import messenger
+from concoord_ray.roles import busy_directories, messenger
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
 from concoord_ray.roles.messenger import Messenger
 from concoord_ray.roles.wire import WireMessage
@@ -62,6 +62,7 @@ def no_exit(monkeypatch: pytest.MonkeyPatch) -> None:
         raise AssertionError(f"{member} is broken: {error!r}") from error
 
     monkeypatch.setattr(messenger, "exit_broken", fail)
+    monkeypatch.setattr(busy_directories, "exit_broken", fail)
 
 
 @pytest.fixture

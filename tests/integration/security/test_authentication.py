@@ -18,8 +18,8 @@ import concoord_ray as concoord
 from concoord_ray import MemberStatus
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import Unauthorized
+from concoord_ray.net.dialer import Dialer
 from concoord_ray.net.handshake import PeerIdentity
-from concoord_ray.net.peers import Dialer
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Request
 from concoord_ray.protocol.commands import Entry

@@ -10,7 +10,9 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.disk.files import SnapshotFiles, make_directory, write_file
+from concoord_ray.disk.durable_writes import make_directory
+from concoord_ray.disk.snapshot_files import SnapshotFiles
+from concoord_ray.disk.snapshot_format import write_file
 
 
 @contextmanager

@@ -1,0 +1,169 @@
+"""A member's data directories, each of which one process at a time locks.
+
+Ray may restart a member whose old process is still running and has its directory locked. That matters where nodes share
+a file system, or one machine has several Ray nodes. The new process then starts empty, in a directory with the next
+free suffix (``acceptor-0.2``, ``acceptor-0.3``, ...). It checks regularly whether a locked directory has become free.
+So a member may have several directories. It uses the unlocked directory with the most recent data.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple, Protocol, TypeVar
+
+from concoord_ray.disk.durable_writes import open_privately
+from concoord_ray.errors import StorageBusy, StorageError
+
+logger = logging.getLogger(__name__)
+
+LOCK_NAME = "lock"
+#: How long to wait if other processes have locked all of a member's directories. A process that was told to exit may
+#: need a moment.
+_PATIENCE_S = 2.0
+_LOOK_AGAIN_S = 0.1
+
+
+def is_locked(directory: Path) -> bool:
+    """Return whether a process has locked the directory; False if there is no such directory. Changes nothing.
+
+    The test takes a shared lock for a moment. A process that tries to lock the directory just then will try again.
+    """
+    try:
+        descriptor = os.open(directory / LOCK_NAME, os.O_RDONLY)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
+class DirectoryLock:
+    """An exclusive lock on a data directory. It lasts until ``release``, or until this process dies in any way."""
+
+    def __init__(self, directory: Path) -> None:
+        """Lock the directory. Raises ``StorageBusy`` if it is locked already, even by this process."""
+        self._path = path = directory / LOCK_NAME
+        self._descriptor = open_privately(path, os.O_RDWR | os.O_CREAT)
+        try:
+            self._acquire(path)
+        except BaseException:
+            self.release()
+            raise
+
+    def _acquire(self, path: Path) -> None:
+        try:
+            # flock, not lockf: a lockf lock belongs to the whole process, and ends when any descriptor of the file is
+            # closed.
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
+            raise StorageBusy(
+                f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
+                "End that process, or give this one a directory of its own."
+            ) from error
+        if not self.is_in_place():
+            raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
+        with suppress(OSError):  # The pid is only for the message above, and the disk may be full.
+            os.ftruncate(self._descriptor, 0)
+            os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+
+    def is_in_place(self) -> bool:
+        """Return whether the lock file is still at its path. If not, another process can lock the directory."""
+        try:
+            return os.path.samestat(os.fstat(self._descriptor), self._path.stat())
+        except OSError:
+            return False
+
+    def is_removed(self) -> bool:
+        """Return whether the lock file was deleted, and not only moved or hidden by another mount."""
+        return os.fstat(self._descriptor).st_nlink == 0
+
+    def release(self) -> None:
+        """Unlock the directory."""
+        os.close(self._descriptor)
+
+
+class Opened(Protocol):
+    """A member's data in one directory, which this process has locked."""
+
+    @property
+    def reach(self) -> int:
+        """How recent the data are: an acceptor's last epoch, or the slot of a replica's snapshot; else -1."""
+
+    def close(self) -> None:
+        """Close the data, and unlock their directory."""
+
+
+T = TypeVar("T", bound=Opened)
+
+
+class DataDirectory(NamedTuple):
+    """One of a member's data directories, with its number. The first directory has the number 1."""
+
+    number: int
+    directory: Path
+
+
+def directory_of(storage: str, name: str, ensemble: str) -> Path:
+    """Return the directory that contains the data directories of all of an ensemble's members on a node."""
+    return Path(storage, name, ensemble)
+
+
+def directories_of(directory: Path) -> list[DataDirectory]:
+    """Return all directories of a member. The first is ``directory``, even if that does not exist yet."""
+    prefix = f"{directory.name}."
+    beside = directory.parent.glob(f"{prefix}*") if directory.parent.is_dir() else ()
+    numbers = [(path.name.removeprefix(prefix), path) for path in beside]
+    more = [DataDirectory(int(number), path) for number, path in numbers if number.isdigit()]
+    return [DataDirectory(1, directory), *sorted(more)]
+
+
+def locked_by_others(mine: Path) -> list[Path]:
+    """Return the member's directories that other processes have locked. This process has locked ``mine``."""
+    return [path for _, path in directories_of(mine.with_suffix("")) if path != mine and is_locked(path)]
+
+
+def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
+    """Call ``opener`` on a member's unlocked data directories, and return the result with the highest ``reach``.
+
+    If other processes keep all the directories locked for ``patience_s``, create and open a new directory.
+
+    If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
+    """
+    until_s = time.monotonic() + patience_s
+    while (found := _open_free(directories_of(directory), opener)) is None:
+        if time.monotonic() >= until_s:
+            fresh = directory.with_name(f"{directory.name}.{directories_of(directory)[-1].number + 1}")
+            logger.warning("other processes have every directory of this member; it starts with %s", fresh)
+            return opener(fresh)
+        time.sleep(_LOOK_AGAIN_S)
+    return found
+
+
+def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
+    """Open the unlocked candidate with the highest ``reach``. Returns None if all candidates are locked."""
+    best: T | None = None
+    with ExitStack() as opened:
+        for _, directory in reversed(candidates):  # With equal ``reach``, the later directory wins.
+            try:
+                found = opener(directory)
+            except StorageBusy:
+                continue
+            if best is None or found.reach > best.reach:
+                opened.close()
+                best = found
+                opened.callback(best.close)
+            else:
+                found.close()
+        opened.pop_all()
+    return best
