@@ -99,7 +99,7 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
         similar = get_close_matches(name, [each.name or "" for each in machine.objects.named()])
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
-    for record in (found := machine.objects.with_keyed(info.object_id))[1:]:
+    for record in (found := machine.state.keyed_objects.with_members(info.object_id))[1:]:
         _check_home(info, record.info.key_text, plan.name)
     groups = dict.fromkeys(record.group for record in found)
     members = {object_id for group in groups for object_id in group.objects}

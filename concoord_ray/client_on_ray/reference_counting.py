@@ -46,7 +46,7 @@ class CountedReference:
     """Keeps an unnamed object alive. The object's handle, the handle's methods and calls in flight share one.
 
     A process that has used a handle keeps the object until its last handle is gone; the log records who keeps what
-    (``tables.sessions``). The creator keeps its object from the beginning, at no extra cost.
+    (``tables.handle_references``). The creator keeps its object from the beginning, at no extra cost.
 
     When Ray pickles a handle, a **token** goes with it: an ObjectRef owned by the sending process. The receiver holds
     the token until it keeps the object itself. Ray counts tokens, also in pending tasks and stored objects, and tells

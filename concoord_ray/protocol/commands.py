@@ -706,7 +706,7 @@ class Keep(_Command, frozen=True, array_like=True, tag=17):
     A nameless object is deleted when nothing refers to it any more.
 
     ``what`` applies to the references in ``holds``, or to all of the process's references if ``holds`` is empty. A
-    retry is harmless. ``tables.sessions`` has the rules.
+    retry is harmless. ``tables.handle_references`` has the rules.
     """
 
     session: int

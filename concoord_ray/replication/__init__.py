@@ -5,7 +5,7 @@
 1. ``service`` puts the waiting commands into a batch, and ``paxos.leader`` has a majority of acceptors accept that in
    one slot. The others are asked only if these are late. ``roles.acceptor`` stores its vote before it answers.
 2. Every replica passes the decided slots to its executor (``roles.supervisor``), where ``state_machine``
-   executes them in order. ``tables.object_table`` calls the method, and ``tables.sessions`` remembers the reply.
+   executes them in order. ``tables.method_calls`` calls the method, and ``tables.sessions`` remembers the reply.
 3. The leader replies. A blocking method parks its call instead (``runtime.waiting``), and a later command answers it.
    If the object is replicated by state, the reply first waits for a second slot, with a copy (``uncommitted_copies``).
 

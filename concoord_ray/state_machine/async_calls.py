@@ -19,9 +19,9 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current, entered
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.divergence_checks import note_run
+from concoord_ray.state_machine.tables.answers import run
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
-from concoord_ray.state_machine.tables.object_table import run
 from concoord_ray.state_machine.tables.user_code import Code, Parts
 
 #: No new round begins after this many steps, which take some 15 ms.

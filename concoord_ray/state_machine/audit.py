@@ -11,7 +11,8 @@ from concoord_ray.protocol.commands import PLAIN, Delete, EndSession, Outcome, R
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.lifecycle import RESTORING
-from concoord_ray.state_machine.tables.sessions import Answer, Session
+from concoord_ray.state_machine.tables.answers import Answer
+from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.tables.upgrade import is_needed
 
 AUDITED_COMMANDS = (Delete, EndSession, Reinstate, Resume, Upgrade)
@@ -38,8 +39,9 @@ def _action_of(calls: Calls, command: Delete | EndSession | Reinstate | Resume |
     if isinstance(command, Delete):
         has_effect = not (command.is_trial or info.is_closed)
     elif isinstance(command, Upgrade):
-        has_effect = any(is_needed(each, command) for each in objects.with_keyed(command.object_id))
+        records = calls.state.keyed_objects.with_members(command.object_id)
+        has_effect = any(is_needed(record, command) for record in records)
     else:
         case = calls.state.quarantines.cases.get(command.object_id)
-        has_effect = objects.usable(command.object_id) is None and (case is None or case.fault.method != RESTORING)
+        has_effect = objects.find_usable(command.object_id) is None and (case is None or case.fault.method != RESTORING)
     return f"{type(command).__name__.lower()} of {named(info)}" if has_effect else ""

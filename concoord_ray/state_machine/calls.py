@@ -63,11 +63,14 @@ from concoord_ray.runtime.waiting import PARKED, Raised, Shared
 from concoord_ray.state_machine.divergence_checks import may_differ, note_run, own_digests
 from concoord_ray.state_machine.printed_text_buffer import OutputBuffer
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
+from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant, new_answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
-from concoord_ray.state_machine.tables.groups import Group, InboundReferences, TableEffects, object_id_of
+from concoord_ray.state_machine.tables.groups import Group, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
-from concoord_ray.state_machine.tables.object_table import ObjectTable, loop_for, raised, refuse, run, value
-from concoord_ray.state_machine.tables.sessions import Answer, RevocableGrant, Session, candidates, new_answer
+from concoord_ray.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.state_machine.tables.method_calls import loop_for
+from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
+from concoord_ray.state_machine.tables.sessions import Session, candidates
 
 _CANCELLED = CallCancelled(
     "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "
@@ -206,7 +209,7 @@ class Calls(TableEffects):
     def use_key(self, used: UsedKey) -> None:
         """Store an idempotency key. It keeps its object from being dropped, so look at that again when it expires."""
         self.state.keys.add(used)
-        if self.state.objects.new_of(used.object_id) is not None:
+        if self.state.keyed_objects.unused_instance(used.object_id) is not None:
             self.touch_later(used.object_id, int(self._config.idempotency_ttl_s * 1e9))
 
     def touch_later(self, object_id: int, delay_ns: int) -> None:
@@ -770,13 +773,13 @@ class Calls(TableEffects):
     def answer(self, waiter: Waiter, result: Any) -> None:
         session = self.state.sessions[waiter.session]
         key = self.unpark(session, waiter.seq)
-        objects = self.state.objects
+        encode = self.state.methods.encode_result
         if type(result) is Shared:
-            result.answer = result.answer or objects.result(waiter.object_id, result.result)
+            result.answer = result.answer or encode(waiter.object_id, result.result)
             answer = result.answer
             result = result.result
         else:
-            answer = raised(result.error) if type(result) is Raised else objects.result(waiter.object_id, result)
+            answer = raised(result.error) if type(result) is Raised else encode(waiter.object_id, result)
         self.note_reply(waiter.object_id, waiter.method, answer, result)
         if key is None:
             self.keep(session, waiter.seq, answer)
@@ -804,7 +807,7 @@ class Calls(TableEffects):
 
     @override
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
-        answer = raised(result.error) if type(result) is Raised else self.state.objects.result(object_id, result)
+        answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
         self.store_keyed(WaitingKey(0, 0, object_id, method, key), key, answer)
 
     @override
@@ -889,7 +892,7 @@ class Calls(TableEffects):
 
     @override
     def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
-        return self.state.objects.key_text(object_id, receivers)
+        return self.state.keyed_objects.key_text(object_id, receivers, self.state.arguments.last_given)
 
     @override
     def has_idle_ttl(self, object_id: int) -> bool:
@@ -898,11 +901,11 @@ class Calls(TableEffects):
 
     @override
     def settings_changed(self, object_id: int) -> None:
-        self.state.objects.forget_blueprint(object_id)
+        self.state.keyed_objects.forget_blueprint(object_id)
 
     @override
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
-        return self.state.objects.open_opaque(object_id, opaque, for_good=for_good)
+        return self.state.arguments.open_opaque(object_id, opaque, for_good=for_good)
 
 
 @functools.lru_cache(maxsize=16)

@@ -34,6 +34,7 @@ from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import Applied, Divergence
 from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.group_data import rough_size
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS, Mode
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
@@ -88,7 +89,7 @@ def _needs_copy(state: ReplicatedState, record: Record, method: str) -> bool:
     if state.modes.get(object_id) in BY_STATE:
         return True
     # A Counter does not reach the object that once had it as an argument, except through that object's guards.
-    if record.code.is_shipped and method not in _CALLING_BACK and not state.objects.may_be_ready(object_id):
+    if record.code.is_shipped and method not in _CALLING_BACK and not state.guards.may_be_ready(object_id):
         return False
     return not BY_STATE.isdisjoint(state.modes_in(record.group))
 
@@ -124,13 +125,13 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     for key in budgets:
         state.uncompared.pop(key, None)
     names: dict[int, tuple[str, ...]] = {}
-    with_codes = {record.group.codes: abs(each) for each in due if (record := objects.usable(abs(each)))}
+    with_codes = {record.group.codes: abs(each) for each in due if (record := objects.find_usable(abs(each)))}
     with_variables = {*with_codes.values(), *batch.examines}
     sampler = Sampler(slot)
     states = {}
     values = 0
     compared = sorted(set(map(abs, budgets)))
-    for record in filter(None, map(objects.usable, compared)):
+    for record in filter(None, map(objects.find_usable, compared)):
         mark(object_id := record.info.object_id, "__getstate__", FaultKind.PICKLING)
         is_examined = object_id in batch.examines
         work = 0
@@ -213,10 +214,10 @@ def check(state: ReplicatedState, logged: SlotDigests, applied: Applied) -> None
 
 def note_difference(state: ReplicatedState, object_id: int, slot: int) -> None:
     """Record that an object's state is not the leader's, since ``slot`` or earlier, unless that is known."""
-    record = state.objects.usable(object_id)
+    record = state.objects.find_usable(object_id)
     if record is None or object_id in state.other_states or object_id in state.unrepaired:
         return
-    size_bytes = state.objects.rough_size(record, REPAIR_SLOT_BYTES)
+    size_bytes = rough_size(record, state.objects.effects, REPAIR_SLOT_BYTES)
     if state.modes.get(object_id) is Mode.DRIFTING:  # Its last copy was large, perhaps by what waits in it.
         size_bytes = max(size_bytes, SMALL_COPY_BYTES + 1)
     fault = FaultRecord((object_id,), "the state", _OTHER_STATE, slot, kind=FaultKind.STATE, size_bytes=size_bytes)
@@ -230,7 +231,7 @@ def differences(state: ReplicatedState) -> tuple[FaultRecord, ...]:
     A large object that has differed before has none: it gets a warning instead of a quarantine.
     """
     for object_id, fault in list(state.other_states.items()):
-        if state.objects.usable(object_id) is None:
+        if state.objects.find_usable(object_id) is None:
             state.forget_differences(object_id)
         elif fault.size_bytes > SMALL_COPY_BYTES and state.modes.get(object_id) in (Mode.DIFFERED_ONCE, Mode.DRIFTING):
             state.other_replies.pop(object_id, None)

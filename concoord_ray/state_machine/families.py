@@ -26,10 +26,10 @@ from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.divergence_checks import note_run
 from concoord_ray.state_machine.lifecycle import Lifecycle
 from concoord_ray.state_machine.quarantine import Quarantines
+from concoord_ray.state_machine.tables.answers import Answer, refuse
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.object_table import refuse
 from concoord_ray.state_machine.tables.replication_modes import Mode
-from concoord_ray.state_machine.tables.sessions import Answer, Session
+from concoord_ray.state_machine.tables.sessions import Session
 
 
 class Families:
@@ -48,17 +48,20 @@ class Families:
         """
         calls = self._calls
         objects = calls.state.objects
+        keyed_objects = calls.state.keyed_objects
         first_id = objects.next_id
         objects.next_id += len(command.family_keys)
         for object_id, key in enumerate(command.family_keys, first_id):
-            found: Record | Answer | None = objects.keyed(key)
+            found: Record | Answer | None = keyed_objects.find(key)
             if found is None:
                 found = self._create(session, CallContext(calls, session.id, seq, command.owner, object_id), key)
             if isinstance(found, Answer):
                 objects.next_id += type(command) is Create  # A failed creation uses up its own id too.
                 return command, found
             calls.touched[found.info.object_id] = None
-        return command if type(command) is Create else replace(command, object_id=objects.target_of(command)), None
+        if type(command) is Create:
+            return command, None
+        return replace(command, object_id=keyed_objects.target_of(command)), None
 
     def _create(self, session: Session, context: CallContext, key: FamilyKey) -> Record | Answer:
         """Create the object for a key, with the id ``context.object_id``."""
@@ -75,7 +78,8 @@ class Families:
         if answer is None and objects.record(object_id) is None:
             method = f"{family.info.class_name}.__init__"
             mark(object_id, method, FaultKind.CONSTRUCTOR)
-            answer = self._lifecycle.after_constructor(session, context, objects.create_keyed(context, family, key[1]))
+            error = calls.state.constructors.create_keyed(context, family, key[1])
+            answer = self._lifecycle.after_constructor(session, context, error)
             if answer is None and calls.state.modes.get(family.info.object_id) is Mode.DECLARED:
                 calls.state.modes[object_id] = Mode.DECLARED
             note_run(calls.state, object_id, "__init__", calls.marker.entry)

@@ -27,9 +27,10 @@ from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.divergence_checks import note_run
 from concoord_ray.state_machine.quarantine_modes import keep_release
+from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
-from concoord_ray.state_machine.tables.object_table import FAMILY_METHODS, raised, refuse, run, value
-from concoord_ray.state_machine.tables.sessions import Answer, Session
+from concoord_ray.state_machine.tables.keyed_objects import FAMILY_METHODS
+from concoord_ray.state_machine.tables.sessions import Session
 
 #: Takes (session, seq, object id, method, result), and returns the call's answer. Returns None if the call is parked or
 #: answered already.
@@ -68,7 +69,7 @@ class IdempotentCalls:
         if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
             return refuse(error)
         tasks = state.objects[command.object_id].tasks
-        if tasks is not None and key.text in tasks.keyed and state.objects.usable(command.object_id):
+        if tasks is not None and key.text in tasks.keyed and state.objects.find_usable(command.object_id):
             return self._wait_again(session, seq, command, key, tasks.keyed[key.text])
         n_keys = len(state.keys) + len(state.waiting_keys)
         if n_keys >= config.max_idempotency_keys and not state.waiting_keys.find(command.object_id, key.text):
@@ -174,12 +175,12 @@ class IdempotentCalls:
 
         But a cache or an idempotency key may keep what it has computed, so it counts as a run of the object's code.
         """
-        objects = self._calls.state.objects
+        methods = self._calls.state.methods
         context = CallContext(ReadOnlyEffects(self._calls), session.id, seq, command.owner, command.object_id)
-        result = objects.call(context, command)
+        result = methods.call(context, command)
         if type(result) is not Answer or result.outcome is not Outcome.REFUSED:
             note_run(self._calls.state, command.object_id, command.method, self._calls.marker.entry)
-        return result if type(result) is Answer else objects.result(command.object_id, result)
+        return result if type(result) is Answer else methods.encode_result(command.object_id, result)
 
     def _execute(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:
         """Run a method, and return an answer without grants, so that cancelling the call undoes nothing.
@@ -190,7 +191,7 @@ class IdempotentCalls:
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
         held_before = set(session.holdings.get(context.owner.scope, ()))
         calls.is_idempotent = True
-        result = calls.state.objects.call(context, command)
+        result = calls.state.methods.call(context, command)
         calls.is_idempotent = False
         if result is PARKED and seq in session.parked and (may_wait or self._task_of(session.parked[seq]) is not None):
             return None

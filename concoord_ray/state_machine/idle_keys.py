@@ -18,6 +18,7 @@ from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.lifecycle import Lifecycle
 from concoord_ray.state_machine.tables.family_records import Rounds
+from concoord_ray.state_machine.tables.garbage_collection import find_unreached
 from concoord_ray.state_machine.tables.groups import object_id_of
 
 _ROUNDS_PER_TTL = 8
@@ -40,7 +41,7 @@ class IdleKeys:
     def may_read(self, key: FamilyKey) -> bool:
         """Return whether a key has an object that may be read outside the log."""
         state = self._calls.state
-        record = state.objects.keyed(key)
+        record = state.keyed_objects.find(key)
         rounds = state.rounds.get(key[0])
         return record is not None and (rounds is None or rounds.called.get(record.info.object_id) == rounds.number)
 
@@ -51,12 +52,14 @@ class IdleKeys:
             if info.key_text and (rounds := state.rounds.get(info.family) or self._begin(info.family)):
                 rounds.called[info.object_id] = rounds.number
         for family_id in filter(state.rounds.__contains__, touched):
-            if state.objects.blueprint(family_id) is not None:  # Else the family is frozen, and its thaw touches it.
+            if (
+                state.keyed_objects.blueprint(family_id) is not None
+            ):  # Else the family is frozen, and its thaw touches it.
                 self._go_on(family_id, state.rounds[family_id], applied_below)
 
     def _begin(self, family_id: int) -> Rounds | None:
         state = self._calls.state
-        blueprint = state.objects.blueprint(family_id)
+        blueprint = state.keyed_objects.blueprint(family_id)
         if blueprint is None or blueprint.idle_ttl_s is None:
             return None
         length_ns = int(max(blueprint.idle_ttl_s / _ROUNDS_PER_TTL, _SHORTEST_ROUND_S) * 1e9) + 1
@@ -95,7 +98,8 @@ class IdleKeys:
         shared = (group for each, group in groups.items() if len(group.objects) > 1 and self._is_idle(each))
         for group in dict.fromkeys(shared):
             context = self._calls.own_context()
-            self._lifecycle.expire(objects.unreached(context, group, lambda it: it in in_use or not self._is_idle(it)))
+            unreached = find_unreached(objects, context, group, lambda it: it in in_use or not self._is_idle(it))
+            self._lifecycle.expire(unreached)
 
     def _in_use(self) -> set[int]:
         """Return the objects with a holder, a waiting call or a timer, and the keys that a guarded call will need."""
@@ -105,14 +109,14 @@ class IdleKeys:
         for target in state.inbound.all():
             found.add(object_id_of(target))
             if type(target) is Waiter:
-                needed = () if has_run(target) else map(state.objects.keyed, target.note.call.family_keys)
+                needed = () if has_run(target) else map(state.keyed_objects.find, target.note.call.family_keys)
                 found.update((target.primitive.object_id, *(each.info.object_id for each in needed if each)))
         return found
 
     def _is_idle(self, object_id: int) -> bool:
         """Return whether an object has had no call for long enough, and has no quarantine and no idempotency key."""
         state = self._calls.state
-        record = state.objects.usable(object_id)
+        record = state.objects.find_usable(object_id)
         rounds = None if record is None else state.rounds.get(record.info.family)
         if rounds is None or state.keys.has_any(object_id):
             return False

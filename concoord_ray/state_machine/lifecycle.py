@@ -46,10 +46,11 @@ from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.divergence_checks import note_run, notes
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.quarantine_modes import is_suspended
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
+from concoord_ray.state_machine.tables.garbage_collection import find_garbage
 from concoord_ray.state_machine.tables.groups import Record, object_id_of
-from concoord_ray.state_machine.tables.object_table import no_such_id, raised, refuse, value
 from concoord_ray.state_machine.tables.replication_modes import Mode
-from concoord_ray.state_machine.tables.sessions import Answer, Session
+from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.tables.upgrade import is_needed
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
@@ -81,14 +82,16 @@ class Lifecycle:
         state.objects.next_id = object_id + 1
         if command.by_state and answer.outcome is Outcome.VALUE:
             existing = state.objects.find(command.name or "")
-            self._declare(state.objects.with_keyed(object_id if existing is None else existing.object_id), command)
+            self._declare(
+                state.keyed_objects.with_members(object_id if existing is None else existing.object_id), command
+            )
         note_run(state, object_id, "__init__", self._calls.marker.entry)
         return self._calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
 
     def construct(self, session: Session, seq: int, command: Construct) -> Answer:
         """Run an object's constructor again: create a new object, and give it the id and name of the existing one."""
         state = self._calls.state
-        creation = state.objects.creation_again(command)
+        creation = state.constructors.command_to_create_again(command)
         if isinstance(creation, Answer):
             return self._calls.note_error(command.object_id, "__init__", creation)
         if held := self._if_held(command.object_id, "Wait for its release"):
@@ -98,7 +101,7 @@ class Lifecycle:
         if answer.outcome is not Outcome.VALUE:
             return self._calls.note_error(command.object_id, "__init__", answer)
         waiters = self._waiters_in((command.object_id,))
-        unused_id = state.objects.replace_by_last(command.object_id)
+        unused_id = state.constructors.replace_by_last(command.object_id)
         note_run(state, command.object_id, "__init__", self._calls.marker.entry)
         state.keepers.forget((unused_id,))
         self._fail_waiters(waiters, "The object was constructed again while this call waited in it.")
@@ -114,7 +117,7 @@ class Lifecycle:
 
     def upgrade(self, command: Upgrade) -> Answer:
         """Give an object another class, and end its quarantine if it has one. A family is upgraded with its keys."""
-        records = self._calls.state.objects.with_keyed(command.object_id)
+        records = self._calls.state.keyed_objects.with_members(command.object_id)
         if not records:
             return no_such_id(command.object_id)
         needed = [record for record in records if is_needed(record, command)]
@@ -125,7 +128,7 @@ class Lifecycle:
         if error is not None:
             return self._calls.note_error(command.object_id, THE_UPGRADE, error)
         self._forget_modes(record.info.object_id for record in needed)
-        self._declare(self._calls.state.objects.with_keyed(command.object_id), command)
+        self._declare(self._calls.state.keyed_objects.with_members(command.object_id), command)
         for record in records if command.by_state else records[:_COMPARED_KEYS]:
             note_run(self._calls.state, record.info.object_id, "migrate", self._calls.marker.entry)
         cancelled = carry_over(self._calls, (it.info.object_id for it in needed), is_other_python=is_other_python)
@@ -196,7 +199,7 @@ class Lifecycle:
             advice = "Even force=True does not delete the object of a key then: end the holder with kill_session"
         if (is_key or not command.force) and (held := self._if_held(command.object_id, advice, is_key=is_key)):
             return held
-        if not (records := self._calls.state.objects.with_keyed(command.object_id)):
+        if not (records := self._calls.state.keyed_objects.with_members(command.object_id)):
             return no_such_id(command.object_id)
         if command.keeps_name:
             family = records.pop(0)
@@ -264,7 +267,7 @@ class Lifecycle:
         if (refusal := self.no_room() or self.too_long("name", command.name or "")) is not None:
             return refusal
         context = CallContext(calls, session.id, seq, command.owner, 0)
-        answer = objects.create(context, command)
+        answer = calls.state.constructors.create(context, command)
         error = self.after_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
         if error is None and command.name is None:
             calls.state.keepers.begin(session.id, context.object_id, (command.creator or Creator()).job)
@@ -278,7 +281,7 @@ class Lifecycle:
         waiter = session.parked.get(context.seq)
         if waiter is not None:
             calls.withdraw((waiter,))
-            calls.state.objects.delete(context.object_id)
+            calls.state.delete_object(context.object_id)
             calls.cancel_timers_of(context.object_id)
             return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
         if error is not None:
@@ -299,7 +302,7 @@ class Lifecycle:
                 in_use.setdefault(primitive.object_id, []).append(primitive)
                 if is_key and primitive.object_id == object_id:
                     late.append(session.id)
-        for record in state.objects.with_keyed(object_id):
+        for record in state.keyed_objects.with_members(object_id):
             for holder in chain(self._holders(record, in_use.get(record.info.object_id, [])), late):
                 text = f"{named(record.info)} is in use by {self._calls.describe(holder)}, so nothing was changed."
                 return refuse(ObjectHeld(f"{text} {advice}."))
@@ -348,7 +351,9 @@ class Lifecycle:
         if not command.get_if_exists:
             text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
             return refuse(ObjectExists(text))
-        if other := self._calls.state.objects.other_origin(existing.name or "", command.origin):
+        record = self._calls.state.objects[existing.object_id]
+        if not record.may_be_of_class(command.origin):
+            other = record.code.origin
             text = f"The object called {command.name!r} is a {other}, not a {command.origin}. Use another name."
             return refuse(ObjectExists(text))
         return value(existing)
@@ -364,7 +369,7 @@ class Lifecycle:
                 self._collect((object_id,), lost=0)
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
                 self._forget_key(record.info)
-                objects.delete(object_id)
+                self._calls.state.delete_object(object_id)
                 self._forget_modes((object_id,))
 
     def expire(self, object_ids: Collection[int]) -> None:
@@ -382,9 +387,9 @@ class Lifecycle:
     def _is_as_new(self, object_id: int) -> bool:
         """Return whether an object is that of a key, and the key's next call may as well get a new one."""
         state = self._calls.state
-        new = state.objects.new_of(object_id)
+        new = state.keyed_objects.unused_instance(object_id)
         # A call that waits for a guard in the same group may have the key among its arguments.
-        if new is None or object_id in state.n_parked_in or state.objects.may_be_ready(object_id):
+        if new is None or object_id in state.n_parked_in or state.guards.may_be_ready(object_id):
             return False
         if state.keys.has_any(object_id):
             state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
@@ -406,7 +411,7 @@ class Lifecycle:
         for object_id in object_ids:
             group = state.objects.group(object_id)
             if group is not None and object_id not in garbage and not self._quarantines.has_kept_calls(object_id):
-                found = state.objects.garbage(self._calls.own_context(), group, self._is_kept, lost)
+                found = find_garbage(state.objects, self._calls.own_context(), group, self._is_kept, lost)
                 garbage.update(dict.fromkeys(found))
         self._delete(garbage)
 
@@ -422,7 +427,7 @@ class Lifecycle:
                 self._forget_key(info)
             state.rounds.pop(object_id, None)
             state.non_detached.pop(object_id, None)
-            if state.objects.delete(object_id):
+            if state.delete_object(object_id):
                 deleted.add(object_id)
         if deleted:
             self._quarantines.tidy()
@@ -440,7 +445,7 @@ class Lifecycle:
         state = self._calls.state
         sessions = () if state.n_parked_in.keys().isdisjoint(object_ids) else state.sessions.values()
         waiters = [w for session in sessions for w in session.parked.values() if w.object_id in object_ids]
-        for record in filter(None, map(state.objects.usable, sorted(object_ids))):
+        for record in filter(None, map(state.objects.find_usable, sorted(object_ids))):
             if issubclass(type(record.instance), Primitive):
                 waiters += filter(self._calls.waits, chain.from_iterable(record.instance._wait_queues()))
                 watchers = vars(record.instance).get("_watchers")  # The calls of ``lost``.

@@ -67,10 +67,11 @@ from concoord_ray.state_machine.quarantine_modes import (
     thaw,
 )
 from concoord_ray.state_machine.state import Incident, QuarantineCase, QuarantineState, ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
 from concoord_ray.state_machine.tables.group_data import Writer
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
-from concoord_ray.state_machine.tables.object_table import ObjectTable, no_such_id, raised, refuse, value
-from concoord_ray.state_machine.tables.sessions import Answer
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.upgrade import upgrade_objects
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
@@ -212,8 +213,8 @@ class Quarantines:
         for fault in sorted(fault_records, key=_costs_group, reverse=True):
             command = None if entry is None else command_of(entry)
             if type(command) is Call:
-                command = replace(command, object_id=objects.target_of(command))
-            is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.group_of(fault.objects[0])
+                command = replace(command, object_id=self._calls.state.keyed_objects.target_of(command))
+            is_own = isinstance(command, _ON_OBJECT) and command.object_id in objects.ids_in_group(fault.objects[0])
             may_refuse = is_own and self._refusal is None and not fault.keeps_calls
             n_ids = len(getattr(command, "family_keys", ())) + isinstance(command, Create)
             if fault.kind is FaultKind.CACHE:
@@ -257,8 +258,9 @@ class Quarantines:
             type(command) is Create and objects.find(command.name or "")
         ):
             return None
-        records = [objects.keyed(key) for key in getattr(command, "family_keys", ())]
-        records += objects.with_keyed(command.object_id) if type(command) is Upgrade else ()
+        keyed_objects = self._calls.state.keyed_objects
+        records = [keyed_objects.find(key) for key in getattr(command, "family_keys", ())]
+        records += keyed_objects.with_members(command.object_id) if type(command) is Upgrade else ()
         involved = [*_handles_in(command), *(each.info.object_id for each in records if each is not None)]
         involved += () if isinstance(command, Create) else (command.object_id,)
         cases = self._state.cases
@@ -266,7 +268,7 @@ class Quarantines:
         if fault is None and not kept:
             return None
         if isinstance(command, Create):
-            involved.append(objects.reserve(command))
+            involved.append(self._calls.state.constructors.reserve(command))
             if command.ends_with is not None:
                 self._calls.state.non_detached[involved[-1]] = entry.session, command.ends_with
         elif isinstance(command, Construct):
@@ -293,7 +295,7 @@ class Quarantines:
             fault = case.fault
         else:
             return None
-        self._objects.add_keyed(object_id, family, key_text).group.data = ChunkedBytes()
+        self._calls.state.keyed_objects.add(object_id, family, key_text).group.data = ChunkedBytes()
         self._join((family.info.object_id, object_id), fault)
         return None
 
@@ -338,7 +340,7 @@ class Quarantines:
 
     def _freeze(self, object_id: int, fault: FaultRecord) -> None:
         cases = self._state.cases
-        members = self._objects.group_of(object_id)
+        members = self._objects.ids_in_group(object_id)
         known = cases.get(members[0]) if is_frozen(self._calls, object_id) else None
         if known is not None and (self._is_recording(known.incident) or not fault.keeps_calls):
             return
@@ -431,7 +433,7 @@ class Quarantines:
             if group.data is not None and not len(group.data):  # Other replicas may still have the object in memory.
                 why = f"failed: its data are missing. {group.gap}"
                 raise _cannot(command.object_id, FaultKind.REPLAY, "unpickling", why)
-        if rest and (error := self._objects.upgrade(self._calls.own_context(), rest, command)) is not None:
+        if rest and (error := upgrade_objects(self._objects, self._calls.own_context(), rest, command)) is not None:
             return error
         self._thaw(command.object_id, quarantined)
         for case in frozen:
@@ -501,7 +503,7 @@ class Quarantines:
                 return error
         self._replace_expired(component, temporary.calls.state.objects)
         existing = set(filter(self._objects.info, component))
-        group_of = temporary.calls.state.objects.group_of
+        group_of = temporary.calls.state.objects.ids_in_group
         one_of_each_group = {min(existing.intersection(group_of(each)), default=each) for each in existing}
         for each in sorted(one_of_each_group):
             error_of_calls = _error(self._objects[each].info, component[each].fault, len(component) - 1)
@@ -516,12 +518,13 @@ class Quarantines:
         for info in list(filter(None, map(objects.info, component))):
             if not info.key_text or replayed.info(info.object_id) is not None:
                 continue
-            objects.delete(info.object_id)
+            state.delete_object(info.object_id)
             state.keys.forget([info.object_id])
             if info.family in state.rounds:
                 state.rounds[info.family].called.pop(info.object_id, None)
             if (new := replayed.find(info.name or "")) is not None:
-                objects.add_keyed(new.object_id, objects[info.family], info.key_text).group.data = ChunkedBytes()
+                successor = state.keyed_objects.add(new.object_id, objects[info.family], info.key_text)
+                successor.group.data = ChunkedBytes()
                 component[new.object_id] = self._state.cases[new.object_id] = replace(component[info.object_id])
                 freeze(self._calls, new.object_id, refuse(_KEPT))
 
@@ -564,7 +567,7 @@ class _IncidentReplay:
         self._state = state = temporary.calls.state
         self._remaining = deque(batches)
         self._fault_records = fault_records
-        self._component = state.objects.pinned = component
+        self._component = state.keyed_objects.pinned = component
         self._key_names = key_names
         self._checks_replies = True
         chain = CopyChain()
@@ -609,8 +612,9 @@ class _IncidentReplay:
                 raise ValueError("its constructor has failed")
             self._step()
         # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
-        needed = [each for each in objects.with_keyed(upgrade.object_id) if each is record or each.group.frozen is None]
-        if (error := objects.upgrade(self._temporary.calls.own_context(), needed, upgrade)) is not None:
+        members = self._state.keyed_objects.with_members(upgrade.object_id)
+        needed = [member for member in members if member is record or member.group.frozen is None]
+        if (error := upgrade_objects(objects, self._temporary.calls.own_context(), needed, upgrade)) is not None:
             return error
         if isinstance(faulty, (Create, Upgrade)):  # So that a replayed upgrade to the faulty class does nothing.
             record.past_classes += ((faulty.about.class_id, ""),)

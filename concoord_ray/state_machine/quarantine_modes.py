@@ -21,12 +21,12 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.tables.answers import Answer, value
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
+from concoord_ray.state_machine.tables.group_data import Reader
 from concoord_ray.state_machine.tables.groups import Frozen, Group, KeptRelease, Record, Suspension, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey
-from concoord_ray.state_machine.tables.object_table import value
 from concoord_ray.state_machine.tables.replication_modes import Mode
-from concoord_ray.state_machine.tables.sessions import Answer
 
 #: The maximum length of ``Frozen.releases``. Further releases are refused, like any other call of a frozen group.
 _MOST_RELEASES = 100_000
@@ -101,7 +101,7 @@ def freeze(calls: Calls, object_id: int, answer: Answer) -> None:
             calls.unpark(session, seq)
             calls.keep(session, seq, answer)
     state.inbound.set_aside(group.has, frozen)
-    state.objects.stop_guards(group)
+    state.guards.stop_watching(group)
     state.note_holders([group])
 
 
@@ -129,10 +129,11 @@ def thaw(calls: Calls, object_id: int) -> None:
     """
     objects = calls.state.objects
     group = objects.group(object_id)
-    calls.touched.update(dict.fromkeys((object_id, *(each.info.object_id for each in objects.with_keyed(object_id)))))
+    members = calls.state.keyed_objects.with_members(object_id)
+    calls.touched.update(dict.fromkeys((object_id, *(member.info.object_id for member in members))))
     if group is not None and group.frozen is not None:
         mark(object_id, "__setstate__")
-        objects.load(group)
+        Reader(objects.library, objects.effects).load_in_place(group)
         _thaw_loaded(calls, group, group.frozen)
     elif (record := objects.record(object_id)) is not None:
         _end_suspensions(calls, [record])
@@ -171,7 +172,7 @@ def _release(calls: Calls, group: Group, release: KeptRelease) -> None:
     held = () if session is None else session.holdings.get(context.owner.scope, ())
     if (release.is_in_incident and not any(map(group.has, held))) or not _uses_key(calls, call):
         return
-    state.objects.call(context, call)
+    state.methods.call(context, call)
     if session is not None and release.seq in session.parked:
         calls.withdraw((session.parked[release.seq],))
     state.grants.pop((release.session, release.seq), None)

@@ -23,11 +23,11 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name, refuse, value
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.holders_and_waiters import in_use, page_in_use, uses, wait_graph
-from concoord_ray.state_machine.tables.object_table import no_such, no_such_id, refuse, value
+from concoord_ray.state_machine.tables.object_listings import describe_object, list_page
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS
-from concoord_ray.state_machine.tables.sessions import Answer
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
@@ -54,17 +54,18 @@ def uses_of_session(
 
 def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
     if command.stored_classes:
-        return value(state.objects.stored_classes(command.object_id))
+        group = state.objects.group(command.object_id)
+        return value([] if group is None else group.stored_classes())
     if command.object_id:
         info = state.objects.info(command.object_id)
         return no_such_id(command.object_id) if info is None else value(info)
     info = state.objects.find(command.name)
-    return no_such(command.name) if info is None else value(info)
+    return no_such_name(command.name) if info is None else value(info)
 
 
 def _list_objects(state: ReplicatedState, command: ListObjects) -> bytes | Answer:
     is_gone = command.family and state.objects.info(command.family) is None
-    return no_such_id(command.family) if is_gone else state.objects.page(command)
+    return no_such_id(command.family) if is_gone else list_page(state.objects, command)
 
 
 def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
@@ -82,7 +83,7 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
         by_state = sorted(state.modes_in(group) & BY_STATE)
         return f"It {EXPLANATIONS[by_state[-1]]}" if by_state else ""
 
-    return state.objects.describe(command, state.sessions.values(), copies_of)
+    return describe_object(state.objects, command, state.sessions.values(), copies_of)
 
 
 def _kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:

@@ -53,11 +53,11 @@ from concoord_ray.state_machine import divergence_checks, snapshot
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state import ReplicatedState, TargetKey
+from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.groups import Frozen, Group, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.state_machine.tables.replication_modes import Mode, after_copy, after_difference
-from concoord_ray.state_machine.tables.sessions import Answer
 
 #: A copy that repairs a difference has the idempotency keys of so long a time, and the answers up to this size.
 _REPAIRED_KEYS_NS = 5_000_000_000
@@ -199,7 +199,10 @@ class StateCopies:
     def is_independent(self, command: Command | None, uncommitted: Collection[int]) -> bool:
         """Return whether the answer to a command is known not to depend on the ``uncommitted`` objects."""
         objects = self._calls.state.objects
-        if type(command) is not Call or (record := objects.record(objects.target_of(command))) is None:
+        if type(command) is not Call:
+            return False
+        record = objects.record(self._calls.state.keyed_objects.target_of(command))
+        if record is None:
             return False
         # The objects among the arguments of a read do not join its group.
         may_look_around = objects.is_readonly(record.info.object_id, command.method) and command.args
@@ -431,7 +434,7 @@ def _attach(state: ReplicatedState, groups: Sequence[Group], references: Frozen,
     with_targets = set(map(state.objects.group, map(object_id_of, referred)))
     for group in groups:
         group.has_targets = group in with_targets
-        state.objects.watch_guards(group)
+        state.guards.watch(group)
     for waiter in references.waiters:
         state.kept_bytes -= state.sessions[waiter.session].forget(waiter.seq)
         state.add_parked(waiter)

@@ -44,18 +44,9 @@ from concoord_ray.runtime.safe_repr import identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.state import ReplicatedState, StoredState, TargetKey
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
-from concoord_ray.state_machine.tables.groups import (
-    Deleted,
-    Frozen,
-    Group,
-    Record,
-    Stub,
-    Suspension,
-    TableEffects,
-    object_id_of,
-)
+from concoord_ray.state_machine.tables.groups import Deleted, Frozen, Group, Record, Stub, Suspension, object_id_of
 from concoord_ray.state_machine.tables.holders_and_waiters import names_of
-from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
 from concoord_ray.state_machine.tables.user_code import Code, Library, StoredCode
 
 _CORE_LENGTH = struct.Struct(">Q")
@@ -166,7 +157,7 @@ def write(
     core = _Core(
         state=stored_state,
         next_object=table.next_id,
-        waiting=table.may_be_ready(None),
+        waiting=state.guards.may_be_ready(None),
         groups=groups,
         interfaces=draft.interfaces,
         codes=codes,
@@ -387,8 +378,10 @@ def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> Re
             table.library.retain(code)
     if at != len(chunks):
         raise SnapshotUnusable(f"The snapshot of slot {head.next_slot} has {len(chunks)} bytes instead of {at}.")
-    table.restore(records, core.next_object, core.waiting)
-    return ReplicatedState.from_stored(core.state, table)
+    table.restore(records, core.next_object)
+    state = ReplicatedState.from_stored(core.state, table)
+    state.guards.restore(core.waiting)
+    return state
 
 
 def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
@@ -442,7 +435,7 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
         if code in users and code.is_runnable and users[code].data:
             attempt(users[code], reader.load_code, code)
     for group in groups:
-        if loaded := attempt(group, table.load, reader):
+        if loaded := attempt(group, reader.load_in_place):
             targets[group] = loaded
     mark(0, "")
 

@@ -22,14 +22,22 @@ from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.commands import Batch, FaultRecord, HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Waiter
+from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
+from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
+from concoord_ray.state_machine.tables.constructors import Constructors
 from concoord_ray.state_machine.tables.deadlines import Deadlines
 from concoord_ray.state_machine.tables.family_records import Rounds
-from concoord_ray.state_machine.tables.groups import Group, InboundReferences, Stub
+from concoord_ray.state_machine.tables.groups import Group, Stub
+from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
+from concoord_ray.state_machine.tables.handle_references import Keeper, Keepers
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
+from concoord_ray.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
+from concoord_ray.state_machine.tables.method_calls import MethodCaller
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
-from concoord_ray.state_machine.tables.sessions import Answer, EndedSessions, Keeper, Keepers, RevocableGrant, Session
+from concoord_ray.state_machine.tables.sessions import EndedSessions, Session
 
 #: The id of an object, and the index of a target in the data of that object's group.
 TargetKey = tuple[int, int]
@@ -180,6 +188,7 @@ class ReplicatedState(_PlainState, kw_only=True):
 
     #: ``state_machine.snapshot`` stores the objects, group by group.
     objects: ObjectTable
+    guards: GuardEvaluator
     sessions: dict[int, Session]
     ended_sessions: EndedSessions
     keepers: Keepers
@@ -188,6 +197,12 @@ class ReplicatedState(_PlainState, kw_only=True):
     grants: dict[tuple[int, int], list[RevocableGrant]]
     keys: KeyTable
     waiting_keys: WaitingKeys
+
+    # The parts that work on ``objects``. Nothing of theirs is stored.
+    keyed_objects: KeyedObjects
+    arguments: ArgumentDecoder
+    constructors: Constructors
+    methods: MethodCaller
 
     # Indexes and totals, which follow from the fields above and are not stored.
     #: The id of each session, by the nonce with which its client opened it.
@@ -227,6 +242,12 @@ class ReplicatedState(_PlainState, kw_only=True):
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.group_leads_ns and left_ns < 0:
                 self.group_leads_ns = {key: ns + left_ns for key, ns in self.group_leads_ns.items() if ns > -left_ns}
+
+    def delete_object(self, object_id: int) -> bool:
+        """Delete an object. Return False if there is no such object."""
+        self.keyed_objects.forget_blueprint(object_id)
+        self.guards.forget(object_id)
+        return self.objects.remove(object_id)
 
     def add_parked(self, waiter: Waiter) -> None:
         """List a waiter among the parked calls."""
@@ -316,9 +337,17 @@ class ReplicatedState(_PlainState, kw_only=True):
         ended.idle = dict.fromkeys(stored.idle_sessions)
         keepers.restore(*stored.keepers, stored.keepers_jobs)
         n_parked_in = Counter(object_id for each in stored.sessions for object_id, _ in each.parked.values())
+        keyed_objects = KeyedObjects(objects)
+        arguments = ArgumentDecoder(objects, keyed_objects)
+        guards = GuardEvaluator(objects, keyed_objects, arguments)
         state = cls(
             **_plain_fields(stored),
             objects=objects,
+            guards=guards,
+            keyed_objects=keyed_objects,
+            arguments=arguments,
+            constructors=Constructors(objects, keyed_objects, arguments),
+            methods=MethodCaller(objects, keyed_objects, arguments, guards),
             sessions=sessions,
             ended_sessions=ended,
             keepers=keepers,

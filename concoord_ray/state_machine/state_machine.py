@@ -99,9 +99,10 @@ from concoord_ray.state_machine.quarantine_modes import freeze, keep_release
 from concoord_ray.state_machine.reads import answer_read, uses_of_session
 from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.group_data import saving
-from concoord_ray.state_machine.tables.object_table import ObjectTable, raised, refuse, run, value
-from concoord_ray.state_machine.tables.sessions import Answer, Session
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.sessions import Session
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
@@ -199,7 +200,7 @@ class StateMachine:
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
             "max_parked_calls": state.n_parked,
-            "max_guard_conditions": state.objects.most_conditions(),
+            "max_guard_conditions": state.guards.most_conditions(),
             "max_unacknowledged_bytes": max([kept_bytes, *(each.kept_bytes for each in sessions)]),
             "max_sessions": len(sessions),
         }
@@ -441,7 +442,7 @@ class StateMachine:
                 calls.reply_once(entry, answer)
         if session.ended_tasks and type(command) is Call:
             calls.after_method(session, entry.seq, Owner(session.id, command.owner).scope)
-        if calls.ready or state.objects.has_waiting():
+        if calls.ready or state.guards.has_waiting():
             self._run_ready(command.object_id if type(command) is Call else None)
 
     # Calls of methods.
@@ -459,7 +460,7 @@ class StateMachine:
         if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
             return value(None)
         context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
-        return self._finish(session, seq, command.object_id, command.method, calls.state.objects.call(context, command))
+        return self._finish(session, seq, command.object_id, command.method, calls.state.methods.call(context, command))
 
     def _run_ready(self, object_id: int | None) -> None:
         """Run the event loop's callbacks, and the waiting ``@when`` calls, until nothing is ready.
@@ -476,10 +477,10 @@ class StateMachine:
     def _run_guarded(self, object_id: int | None) -> None:
         """Run waiting ``@when`` calls until none has a guard that holds (Rule R18)."""
         state = self.calls.state
-        affected = dict.fromkeys(state.objects.may_be_ready(object_id))
+        affected = dict.fromkeys(state.guards.may_be_ready(object_id))
         while affected:
             first = next(iter(affected))
-            ran = state.objects.run_ready(first, self._wake)
+            ran = state.methods.run_ready(first, self._wake)
             if ran is None:
                 del affected[first]
                 continue
@@ -491,7 +492,7 @@ class StateMachine:
                 self.calls.keep(session, waiter.seq, answer)
             if session.ended_tasks:
                 self.calls.after_method(session, waiter.seq, waiter.owner.scope)
-            affected.update(dict.fromkeys(state.objects.may_be_ready(first)))
+            affected.update(dict.fromkeys(state.guards.may_be_ready(first)))
 
     def _wake(self, waiter: Waiter) -> CallContext:
         calls = self.calls
@@ -517,7 +518,7 @@ class StateMachine:
                 text = f"{method} must return what the blocking operation returned, since its caller has to wait"
                 return raised(RuntimeError(text))
         # Not isinstance: that would run code of the result's class, which may be a user's.
-        answer = result if type(result) is Answer else state.objects.result(object_id, result)
+        answer = result if type(result) is Answer else state.methods.encode_result(object_id, result)
         if answer is result:
             self.calls.note_error(object_id, method, answer)
         self.calls.note_reply(object_id, method, answer, result)
@@ -582,13 +583,13 @@ class StateMachine:
         if type(command) is Call and command.family_keys:
             if not all(map(self._idle_keys.may_read, command.family_keys)):  # The client then sends it through the log.
                 return as_reply(entry, refuse(ProtocolViolation("Only the log creates a key's object, or keeps it.")))
-            command = replace(command, object_id=state.objects.target_of(command))
+            command = replace(command, object_id=state.keyed_objects.target_of(command))
         effects: ReadOnlyEffects
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
             effects = ReadEffects(self.calls, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
             try:
-                result = state.objects.call(context, command)
+                result = state.methods.call(context, command)
             except MissingCode as error:
                 result = raised(ModuleNotFoundError(str(error)))
             if effects.needs_log:  # The client then sends it through the log.
@@ -599,7 +600,7 @@ class StateMachine:
             result = run(context, answer_read, (state, command))
         reply = None
         if not effects.saw_time or self._stamped_slot >= since_slot:
-            answer = result if type(result) is Answer else state.objects.result(context.object_id, result)
+            answer = result if type(result) is Answer else state.methods.encode_result(context.object_id, result)
             reply = as_reply(entry, answer)
         return self._with_output(reply) if self.calls.output.is_used else reply
 
@@ -682,7 +683,9 @@ class StateMachine:
         The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
         A family is copied with the objects for its keys.
         """
-        groups = {record.group: record.info.object_id for record in self.objects.with_keyed(info.object_id)}
+        groups = {
+            record.group: record.info.object_id for record in self.state.keyed_objects.with_members(info.object_id)
+        }
         for object_id in groups.values():
             freeze(self.calls, object_id, value(None))
         calls = self.calls

@@ -198,7 +198,7 @@ def test_keys_are_asked_for_and_listed_without_creating_any(accounts: Any, monke
     async def listed() -> list[Any]:
         return [key async for key in accounts.keys() if await accounts.contains.aio(key)]  # noqa: SIM118
 
-    monkeypatch.setattr("concoord_ray.state_machine.tables.object_table._PAGE_IDS", 2)
+    monkeypatch.setattr("concoord_ray.state_machine.tables.object_listings._PAGE_IDS", 2)
     keys = [1, "1", "", "it's]", -(1 << 100)]
     for key in keys:
         accounts[key].deposit(1)

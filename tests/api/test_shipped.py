@@ -47,5 +47,5 @@ def test_executors_run_and_save_shipped_objects_without_ray() -> None:
     counter: Any = concoord.Counter
     with members() as here:
         made = here.create(counter, 5).object_id
-        assert type(here.state(load=True).objects.instance(here.ensemble, made)) is counter
+        assert type(here.state(load=True).objects[made].instance) is counter
         assert not here.client.call(calling(here.create(Modules).object_id, "has", "ray"))

@@ -46,7 +46,7 @@ def test_each_process_finds_a_key_in_the_same_ensemble(
         return [key async for key in family.keys() if await family.contains.aio(key)]  # noqa: SIM118
 
     family, keys = counters(), [key for each in KEYS.values() for key in each]
-    monkeypatch.setattr("concoord_ray.state_machine.tables.object_table._PAGE_IDS", 1)
+    monkeypatch.setattr("concoord_ray.state_machine.tables.object_listings._PAGE_IDS", 1)
     concoord_local.restart()
     same = [counters(), pickle.loads(pickle.dumps(family)), *(concoord.get("all", ensemble=each) for each in KEYS)]
     assert [[each[key].increment() for each in same] for key in keys] == [[1, 2, 3, 4, 5]] * 6

@@ -20,7 +20,7 @@ from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.quarantine_modes import freeze, suspend, thaw
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.object_table import value
+from concoord_ray.state_machine.tables.answers import value
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, Handle, Log, calling, error, refused, result
 

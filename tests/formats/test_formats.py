@@ -22,7 +22,7 @@ from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.object_table import refuse
+from concoord_ray.state_machine.tables.answers import refuse
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
 from tests.state_machine.log import Client, calling, error, result

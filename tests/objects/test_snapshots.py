@@ -37,7 +37,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, entered
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.sessions import Answer
+from concoord_ray.state_machine.tables.answers import Answer
 from tests.runtime.test_guards import Buffer, Feeder
 from tests.state_machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 

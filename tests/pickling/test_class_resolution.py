@@ -180,7 +180,7 @@ def test_an_installed_class_is_replayed_with_the_code_that_it_was_created_with(l
     restarted = StateMachine("here")
     for slot, batch in enumerate(log.batches):
         restarted.apply(slot, batch)
-    assert restarted.objects.instance("here", total).get() == 3
+    assert restarted.objects[total].instance.get() == 3
 
 
 @pytest.mark.parametrize("body", ["lock = DLock()", "every = []\n def __init__(self): self.every.append(self)"])
@@ -256,5 +256,5 @@ def test_a_group_forgets_deleted_members_of_which_it_has_nothing() -> None:
     for _ in range(2 * FIRST_SEARCH):
         client.ask(Delete(client.create(AtomicReference, Handle(condition))))
     table = client.log.machines[0].objects
-    assert table.group_of(lock) == (condition,)
-    assert table.group_of(condition + 1) == ()
+    assert table.ids_in_group(lock) == (condition,)
+    assert table.ids_in_group(condition + 1) == ()

@@ -518,11 +518,11 @@ def test_executors_of_the_same_log_have_equal_digests(budget: int) -> None:
 
 def test_a_new_waiter_changes_the_digest() -> None:
     log, holder, lock, _ = _busy()
-    instance = log.machines[0].objects.instance("here", lock)
+    instance = log.machines[0].objects[lock].instance
     before = of(instance)
     holder.park(lock, "acquire")
     after = of(instance)
-    assert before != after == of(log.machines[1].objects.instance("here", lock)) == of(pickled_copy(instance))
+    assert before != after == of(log.machines[1].objects[lock].instance) == of(pickled_copy(instance))
 
 
 # Bounds.

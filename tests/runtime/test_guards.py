@@ -201,7 +201,7 @@ def test_a_guard_is_evaluated_once_for_all_calls_with_the_same_arguments(log: Lo
         evaluated.append(call.method)
         return False
 
-    assert log.machines[0].objects._objects[store].guards.take_ready(fails) is None
+    assert log.machines[0].objects.by_id[store].guards.take_ready(fails) is None
     assert evaluated == ["take", "count"]
 
 
@@ -414,8 +414,8 @@ def test_calls_look_only_at_objects_in_which_calls_wait(log: Log, client: Client
     client.call(hub, "feed", Handle(waiting), "a")
     client.call(waiting, "take")
     client.park(waiting, "take")
-    table = log.machines[0].objects
-    assert table.may_be_ready(items[0]) == [waiting]
+    state = log.machines[0].state
+    assert state.guards.may_be_ready(items[0]) == [waiting]
     steps = 0
 
     def count(*_: Any) -> None:
@@ -425,14 +425,14 @@ def test_calls_look_only_at_objects_in_which_calls_wait(log: Log, client: Client
     before = sys.getprofile()
     sys.setprofile(count)
     try:
-        table.may_be_ready(items[0])
+        state.guards.may_be_ready(items[0])
     finally:
         sys.setprofile(before)
     assert steps < 20
     for item in (hub, *items):
         client.send(Delete(item))
     client.send(Delete(waiting))
-    assert table.group(hub) is None
+    assert state.objects.group(hub) is None
 
 
 def test_reads_do_not_join_groups(log: Log, client: Client) -> None:
@@ -444,15 +444,15 @@ def test_reads_do_not_join_groups(log: Log, client: Client) -> None:
     assert result(reply) is True
     assert client.call(feeder, "sees", Handle(buffer)) is True
     client.park(buffer, "take")
-    assert leader.objects.may_be_ready(feeder) == follower.objects.may_be_ready(feeder) == []
+    assert leader.state.guards.may_be_ready(feeder) == follower.state.guards.may_be_ready(feeder) == []
 
 
 def test_commands_on_unrelated_objects_evaluate_no_guard(log: Log, client: Client, other: Client) -> None:
     buffer, unrelated = client.create(Buffer), other.create(Buffer)
     client.park(buffer, "take")
     for executor in log.machines:
-        assert executor.objects.may_be_ready(unrelated) == []
-        assert executor.objects.may_be_ready(buffer) == [buffer]
+        assert executor.state.guards.may_be_ready(unrelated) == []
+        assert executor.state.guards.may_be_ready(buffer) == [buffer]
 
 
 def test_guarded_methods_are_flagged_as_parking_and_cannot_be_readonly() -> None:

@@ -31,6 +31,7 @@ from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import replication_modes
+from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import EndedSessions
@@ -236,8 +237,8 @@ def _tells_no_watcher(self: DLock, taken: Any) -> None:
     """A call that awaits the loss of a lock is never answered."""
 
 
-@mutant(ObjectTable, "_guard_holds", Kind.THREADING, "Linearizable", seeds=50)
-def _ignores_the_guard(self: ObjectTable, record: Any, call: Any, given: Any) -> bool:
+@mutant(GuardEvaluator, "_guard_holds", Kind.THREADING, "Linearizable", seeds=50)
+def _ignores_the_guard(self: GuardEvaluator, record: Any, call: Any, given: Any) -> bool:
     """A guarded call ignores its guard."""
     return True
 
@@ -278,7 +279,7 @@ def _is_dropped_while_held(self: DLock, new: Any) -> Any:
 @mutant(IdleKeys, "may_read", Kind.IDLE, "KeysEndOnlyWhenIdle", seeds=10)
 def _reads_without_keeping(self: IdleKeys, key: Any) -> Any:
     """A read does not keep the object of its key."""
-    return self._calls.state.objects.keyed(key) is not None
+    return self._calls.state.keyed_objects.find(key) is not None
 
 
 @mutant(DLock, "_next_waiter", Kind.LOCKS, "NoLostWakeups Liveness", seeds=150)

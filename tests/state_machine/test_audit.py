@@ -15,7 +15,7 @@ from concoord_ray.protocol.commands import Delete, EndSession, Resume
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.quarantine_modes import suspend
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.object_table import refuse
+from concoord_ray.state_machine.tables.answers import refuse
 from tests.state_machine.log import Log, result
 
 

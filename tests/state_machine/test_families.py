@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from typing import Any, ClassVar
 
 import pytest
@@ -45,7 +46,8 @@ from concoord_ray.protocol.family_keys import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.reports import decode_uses
 from concoord_ray.state_machine.quarantine_modes import freeze
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.object_table import refuse
+from concoord_ray.state_machine.tables.answers import refuse
+from concoord_ray.state_machine.tables.object_listings import list_page
 from tests.state_machine.log import (
     SECOND_NS,
     Client,
@@ -81,7 +83,8 @@ def ask(client: Client, *call: Any, **more: Any) -> Any:
 
 
 def names(log: Log) -> list[str | None]:
-    first, second = ([name for _, name in list_all(each.objects.page, ListObjects(True))] for each in log.machines)
+    listings = (list_all(partial(list_page, machine.objects), ListObjects(True)) for machine in log.machines)
+    first, second = ([name for _, name in listing] for listing in listings)
     assert first == second
     return list(first)
 

@@ -26,7 +26,7 @@ from concoord_ray.protocol.snapshots import split_header
 from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import group_data
-from concoord_ray.state_machine.tables.object_table import refuse
+from concoord_ray.state_machine.tables.answers import refuse
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, calling, creation, refused, result
 from tests.state_machine.restored import RestoredLog
@@ -40,7 +40,7 @@ class FreezingLog(RestoredLog):
         first, second = self.machines
         second.restore(first.snapshot(), skip=[object_id])
         second.take_applied()
-        assert tuple(second.state.unreadable) == first.objects.group_of(object_id)
+        assert tuple(second.state.unreadable) == first.objects.ids_in_group(object_id)
         for machine in self.machines:
             quarantine_modes.freeze(machine.calls, object_id, ANSWER)
         assert second.state.unreadable == {}
@@ -212,7 +212,7 @@ def test_a_snapshot_goes_on_without_a_group_whose_getstate_raises(log: FreezingL
     first, second = log.machines
     second.restore(first.save().data)
     assert "ZeroDivisionError" in second.state.unreadable[bad]
-    assert second.objects.instance("here", counter).getvalue() == 4
+    assert second.objects[counter].instance.getvalue() == 4
 
 
 def test_a_snapshot_omits_a_blamed_group_only_if_it_would_have_to_run_its_code(
@@ -261,7 +261,7 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(
     temporary.apply_batch(temporary.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
     quarantine_modes.freeze(temporary.calls, account, ANSWER)
     for machine in log.machines:
-        assert machine.objects.reserve(create) == account
+        assert machine.state.constructors.reserve(create) == account
         quarantine_modes.freeze(machine.calls, account, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
             quarantine_modes.adopt(machine.calls, temporary.calls, account)

@@ -27,7 +27,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.object_table import refuse, value
+from concoord_ray.state_machine.tables.answers import refuse, value
 from tests.state_machine.log import Client, Log, calling, error, refused, result
 from tests.state_machine.restored import AlwaysRestoredLog
 

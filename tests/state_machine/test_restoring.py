@@ -245,7 +245,7 @@ def test_an_object_that_cannot_be_loaded_fails_alone_and_keeps_its_bytes(
             data = machine.snapshot()
     machine.restore(data)
     assert machine.state.unreadable == {}
-    assert len(machine.objects.instance("here", holder).held) == 1
+    assert len(machine.objects[holder].instance.held) == 1
 
 
 @PARTS

@@ -52,6 +52,7 @@ from concoord_ray.pickling.state import (
     is_too_deep,
     reaches,
     runs_to_restore,
+    size_of,
 )
 from concoord_ray.pickling.values import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
@@ -716,6 +717,15 @@ def saving(effects: Effects) -> AbstractContextManager[object]:
     return loading(effects, 0)
 
 
+def rough_size(record: Record, effects: Effects, limit_bytes: int) -> int:
+    """Return the pickled size of an object's group, up to a limit; 0 if it cannot be pickled so simply."""
+    mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
+    contents = [(member.instance, member.caches) for member in record.group.objects.values()]
+    with deep_stack(), saving(effects):
+        size_bytes = or_nothing(size_of, contents, {}, limit_bytes)
+    return limit_bytes if size_bytes is None else size_bytes or 0
+
+
 def _made_by(unpickler: Any) -> Iterable[Any]:
     """Return the objects that an unpickler has made, each once."""
     return {identity(each): each for each in unpickler.memo.copy().values()}.values()
@@ -774,6 +784,25 @@ class Reader:
         caches = rest[0] if rest else {}
         tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
         return Loaded(by_id({**instances, **deleted}), by_id(guards), targets, by_id(caches), by_id(tasks))
+
+    def load_in_place(self, group: Group) -> list[Any]:
+        """Unpickle a group's data into its records, unless they are loaded already. Raises whatever unpickling raises.
+
+        Return the unpickled waiters, alarms, grants and primitives that sessions and deadlines refer to.
+        """
+        if group.data is None:
+            return []
+        if group.gap:
+            raise StorageError(f"its snapshot is incomplete. {group.gap}")
+        for record in group.objects.values():
+            if record.info.is_family:  # Its data do not refer to its class, but its keys need it.
+                self._library.load(record.code)
+        loaded = self.load(group, group.data)
+        group.install(*loaded)
+        # The data did not need the code that was compiled for another version of Python, so drop that code.
+        if not all(code.is_runnable for code in group.codes):
+            group.set_codes([code for code in group.codes if code.is_runnable], self._library)
+        return loaded.targets
 
     def load_copy(self, group: Group, data: bytes, results: bytes) -> Loaded:
         """Do ``load`` with what ``Writer.write_copy`` has returned. An equal result stays in its cache, and shared."""

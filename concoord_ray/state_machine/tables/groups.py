@@ -1,9 +1,7 @@
 """Groups: objects that may share state, because one was passed to another. A group is stored as a whole.
 
-Sessions and deadlines live outside the groups, and refer to things inside them: a session to its waiters, to the
-primitives that it holds and to its grants; a deadline to its alarm or waiter. These are the **inbound references** of a
-group, and the things that they refer to are its **targets**. A snapshot stores an inbound reference as the index of its
-target in the group's data. While those data are not loaded, a ``Stub`` stands in for each target.
+Sessions and deadlines refer to waiters, alarms, primitives and grants inside a group. These are the group's *targets*
+(``inbound_references``).
 
 A group is **frozen** when its code must not run, for example since its data cannot be loaded. Its inbound references
 then move into a ``Frozen`` record, so that neither a timeout nor the end of a session runs its code. A single object is
@@ -13,24 +11,23 @@ then move into a ``Frozen`` record, so that neither a timeout nor the end of a s
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 
 from concoord_ray import coroutines
+from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.protocol.callers import Creator, Scope
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
-from concoord_ray.runtime.context import Alarm, Effects, Primitive
+from concoord_ray.runtime.context import Alarm, Primitive
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.deadlines import Deadlines
-from concoord_ray.state_machine.tables.sessions import Answer, RevocableGrant, Session
-from concoord_ray.state_machine.tables.user_code import Code
+from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
+from concoord_ray.state_machine.tables.user_code import Code, Library
 
 #: A group is first searched for unreachable objects after this many of its objects were deleted or lost their last
 #: handle.
@@ -171,10 +168,45 @@ class Group:
         """Whether the group has any class that is not shipped, be it that of an object or of a stored value."""
         return len(self.codes) > 1 or not self.codes[0].is_shipped or bool(self.installed)
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the group is loaded, and not frozen."""
+        return self.frozen is None and self.data is None
+
     def has(self, target: Any) -> bool:
         """Return whether a waiter, alarm, grant or primitive belongs to this group."""
         object_id = object_id_of(target)
         return object_id in self.objects or object_id in self.deleted
+
+    def stored_classes(self) -> list[str]:
+        """Return "module:Class" of the classes that the group was given in arguments."""
+        of_objects = {record.code for record in self.objects.values()}
+        full_names: list[str] = []
+        for code in self.codes:
+            if code not in of_objects:
+                full_names += code.names or [code.stored.full_name]
+        return full_names
+
+    def set_codes(self, codes: Iterable[Code], library: Library) -> None:
+        """Replace the group's codes. The new ones are retained first, so that the library keeps those that stay."""
+        before = self.codes
+        self.codes = tuple(map(library.retain, dict.fromkeys(codes)))
+        for code in before:
+            library.release(code)
+
+    def add_code(self, code: Code, library: Library) -> Code:
+        """Record that the group uses a ``Code``. Return the library's own ``Code`` with that id."""
+        if all(known.id != code.id for known in self.codes):
+            self.codes += (library.retain(code),)
+            self.add_installed(code.stored.installed)
+        return library.codes[code.id]
+
+    def add_classes(self, received: Iterable[type], packages: Iterable[str], library: Library) -> None:
+        """Record the classes and installed packages of values that the group was given, and may have stored."""
+        for cls in received:
+            if all(version_of(cls).id not in code.classes for code in self.codes):
+                self.add_code(library.code_of(cls), library)
+        self.add_installed(packages)
 
     def add_installed(self, packages: Iterable[str]) -> None:
         """Record that the group uses classes of installed packages."""
@@ -231,93 +263,24 @@ class Record:
     def __post_init__(self) -> None:
         self.guards.object_id = self.info.object_id
 
-
-class InboundReferences(NamedTuple):
-    """The parts of the state machine that refer into groups: its sessions, deadlines and grants.
-
-    The waiters, alarms, primitives and grants that they refer to are called *targets*.
-    """
-
-    sessions: dict[int, Session]
-    timers: Deadlines
-    #: Grants of calls that have no answer yet.
-    grants: dict[tuple[int, int], list[RevocableGrant]]
-
-    def all(self) -> Iterator[Any]:
-        """Yield every waiter, alarm, primitive and grant that is referred to. Some may be yielded more than once."""
-        for session in self.sessions.values():
-            yield from session.parked.values()
-            for held in session.holdings.values():
-                yield from held
-            for answer in session.answers.values():
-                yield from answer.grants
-        for grants in self.grants.values():
-            yield from grants
-        yield from self.timers.live()
-
-    def of(self, group: Group) -> list[Any]:
-        """Return the waiters, alarms, primitives and grants of a group that are referred to, without duplicates."""
-        found: list[Any] = []
-        if group.frozen is None:
-            found += filter(group.has, self.all())
-        else:
-            group.frozen.replaced(found.append)
-        return list({identity(target): target for target in found}.values())
-
-    def replace(self, replace: Callable[[Any], Any]) -> None:
-        """Make each inbound reference refer to ``replace(target)`` instead of its target."""
-        for session in self.sessions.values():
-            session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
-            session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
-            for seq, answer in session.answers.items():
-                if answer.grants:
-                    session.answers[seq] = answer._replace(grants=tuple(map(replace, answer.grants)))
-        for grants in self.grants.values():
-            grants[:] = map(replace, grants)
-        self.timers.reset(map(replace, self.timers.live()))
-
-    def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
-        """Move the references to a group's alarms, held primitives and grants into ``frozen``.
-
-        ``belongs`` selects the group's targets. The group's parked calls must have been answered already.
-        """
-        frozen.alarms += self.timers.remove(belongs)
-        for session in self.sessions.values():
-            for scope, held in list(session.holdings.items()):
-                for primitive in list(filter(belongs, held)):
-                    frozen.holdings.append((scope, primitive))
-                    del held[primitive]
-                if not held:
-                    del session.holdings[scope]
-            for seq, answer in session.answers.items():
-                if answer.grants and belongs(answer.grants[0]):  # A call reaches only one group.
-                    frozen.grants += ((session.id, seq, grant) for grant in answer.grants)
-                    session.answers[seq] = answer._replace(grants=())
-
-    def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
-        """Undo ``set_aside``. Return (scope, primitive) for each holder that has ended in the meantime."""
-        for alarm in frozen.alarms:
-            self.timers.set(alarm)
-        for session_id, seq, grant in frozen.grants:
-            answers = self.sessions[session_id].answers if session_id in self.sessions else {}
-            if seq in answers:
-                answers[seq] = answers[seq]._replace(grants=(*answers[seq].grants, grant))
-        ended = []
-        for scope, primitive in frozen.holdings:
-            session = self.sessions.get(scope.session)
-            if session is None or scope.task in session.ended_tasks or frozen.new_ids:
-                ended.append((scope, primitive))
-            else:
-                session.holdings.setdefault(scope, {})[primitive] = None
-        return ended
-
-
-class TableEffects(Effects, Protocol):
-    """The interface through which ``ObjectTable`` uses the state machine."""
-
     @property
-    def inbound(self) -> InboundReferences:
-        """The references from sessions and deadlines into groups."""
+    def is_usable(self) -> bool:
+        """Whether the object is loaded, and neither frozen nor suspended."""
+        return self.suspension is None and self.group.is_running
 
-    def note_given(self, object_ids: Iterable[int], method: str) -> None:
-        """Record that a user's method gets these objects as arguments, and so may change them."""
+    def may_be_of_class(self, origin: str) -> bool:
+        """Return whether the class ``origin``, as "module.Class", may be a version of a class that the object has had.
+
+        An empty ``origin`` matches any class. The module ``__main__`` matches any module, because other processes
+        import a script under the name of its file.
+        """
+        if not origin:
+            return True
+        past_names = [full_name for _, full_name in self.past_classes if full_name]
+        for full_name in (self.code.stored.full_name, *past_names):
+            module, _, qualname = full_name.partition(":")
+            if origin.endswith(f".{qualname}"):
+                asked_module = origin.removesuffix(f".{qualname}")
+                if module == asked_module or "__main__" in (module, asked_module):
+                    return True
+        return False

@@ -10,25 +10,17 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Container, Iterable
 from itertools import islice
-from reprlib import Repr
-from typing import Any
 
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.family_keys import shortened
 from concoord_ray.protocol.reports import Contended, ObjectUse, WaitGraph
 from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter
 from concoord_ray.runtime.inspection import holder_report, waiter_report
-from concoord_ray.runtime.safe_repr import ADDRESS, text_of
-from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.sessions import Session
 
 #: The maximum number of holders and waiters that one answer lists.
 MOST_ROWS = 2_000
 _MOST_OBJECTS = 2_000
-#: Characters shown of an object's repr.
-_SHOWN = 2_000
-#: Characters shown of each attribute, if the object has no repr of its own.
-_BRIEF = 100
 
 
 def page_in_use(sessions: Iterable[Session], after: int) -> tuple[list[Primitive], int]:
@@ -130,23 +122,6 @@ def _key(who: Held | Waiter) -> tuple[int, str]:
 def names_of(info: ObjectInfo | None) -> tuple[str | None, str]:
     """Return an object's name and that of its class; ``info`` is None if the object is deleted."""
     return (None, "") if info is None else (shortened(info.name), info.class_name)
-
-
-def shown(instance: Any) -> str:
-    """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes."""
-    try:
-        text = repr(instance)
-    except BaseException as error:  # User code: the rest of the report is still given.
-        if is_out_of_memory(error):
-            raise
-        return f"<__repr__ raised {type(error).__name__}: {text_of(error)}>"
-    if text == object.__repr__(instance):
-        brief = Repr()
-        brief.maxstring = brief.maxother = _BRIEF
-        attributes = (f"{name}={brief.repr(value)}" for name, value in getattr(instance, "__dict__", {}).items())
-        text = f"{type(instance).__name__}({', '.join(attributes)})"
-    text = ADDRESS.sub("", text)  # Addresses differ between replicas.
-    return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}... ({len(text)} characters)"
 
 
 def _use_of(

@@ -16,9 +16,9 @@ import msgspec
 from concoord_ray.pickling.comparing import ResultHasher
 from concoord_ray.pickling.exceptions import error_summary
 from concoord_ray.protocol.commands import FaultKind, FaultRecord, Outcome, SlotDigests
+from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import ObjectTable
-from concoord_ray.state_machine.tables.sessions import Answer
 
 _CAUSE = "answers differently in a replay than it did when it was called, and leaves another state"
 
@@ -56,7 +56,7 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
         """
         own = self.digests
         for object_id, digest in own.by_object.items():
-            if logged.by_object.get(object_id, digest) == digest or (record := objects.usable(object_id)) is None:
+            if logged.by_object.get(object_id, digest) == digest or (record := objects.find_usable(object_id)) is None:
                 continue
             theirs = logged.versions.get(object_id, {})
             if all(theirs.get(name, version) == version for name, version in own.versions.get(object_id, {}).items()):

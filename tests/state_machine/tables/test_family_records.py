@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from concoord_ray.objects.locks import Lock
 from concoord_ray.objects.semaphores import Semaphore
 from concoord_ray.protocol.commands import Acknowledge, ListObjects
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL
+from concoord_ray.state_machine.tables.object_listings import list_page
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, result
 from tests.state_machine.restored import AlwaysRestoredLog
 from tests.state_machine.test_families import ask, family, id_of, idle, names, of_key
@@ -50,7 +52,8 @@ def test_keys_know_their_names_and_are_found_without_being_created(client: Clien
     client.create(Counter, name="no key")
     assert ask(client, notes, 1, "whose", given=(2, 3)) == [1, 2, 3]
     assert [result(client.read(notes, CONTAINS, key)) for key in (1, "1", 4)] == [True, False, False]
-    assert [key for _, key in list_all(client.log.machines[0].objects.page, ListObjects(family=notes))] == list("123")
+    read_page = partial(list_page, client.log.machines[0].objects)
+    assert [key for _, key in list_all(read_page, ListObjects(family=notes))] == list("123")
     assert isinstance(error(client.ask(calling(id_of(client.log, "no key"), CONTAINS, 1))), AttributeError)
 
 
@@ -79,9 +82,9 @@ def test_an_object_goes_when_it_is_like_a_new_one_of_its_own_time_unless_it_was_
         ask(client, semaphores, key, "release")
     assert [ask(client, semaphores, key, "value") for key in range(3)] == [3, 1, 3]
     assert names(client.log) == ["all", "all[1]"]
-    objects = client.log.machines[0].objects
-    objects.pinned = {pinned := id_of(client.log, "all[1]")}
-    assert objects.blueprint(99) is objects.new_of(99) is objects.new_of(pinned) is None
+    keyed = client.log.machines[0].state.keyed_objects
+    keyed.pinned = {pinned := id_of(client.log, "all[1]")}
+    assert keyed.blueprint(99) is keyed.unused_instance(99) is keyed.unused_instance(pinned) is None
 
 
 def test_a_users_constructor_runs_only_for_a_key_whose_object_must_be_picklable(client: Client) -> None:

@@ -151,7 +151,7 @@ def test_holders_of_a_deleted_object_are_reported_without_its_name(log: Log, cli
     lock = client.create(Lock, name="lock")
     client.call(lock, "acquire")
     for executor in log.machines:
-        assert executor.objects.delete(lock)
+        assert executor.state.delete_object(lock)
     (found,) = uses(log).used
     assert (found.name, found.class_name, found.n_holders) == (None, "", 1)
 

@@ -33,7 +33,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.reports import ListedObject
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import method_flags, readonly, when
-from concoord_ray.state_machine.tables.object_table import raised, value
+from concoord_ray.state_machine.tables.answers import raised, value
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, no_handles, refused, result
 from tests.state_machine.restored import RestoredLog
 from tests.state_machine.samples import Blocker, Huge, Register
@@ -77,7 +77,8 @@ def test_get_if_exists_finds_other_versions_of_a_class_but_no_other_class(client
 
 
 def test_a_listing_has_each_lasting_object_once_while_others_come_and_go(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.tables.object_table._PAGE_IDS", 3)
+    monkeypatch.setattr("concoord_ray.state_machine.tables.object_listings._PAGE_IDS", 3)
+    monkeypatch.setattr("concoord_ray.state_machine.tables.object_table._SPARE_IDS", 3)
     log = Log()
     client = log.open()
     ids = {str(number): client.create(Counter, name=str(number)) for number in range(20)}
@@ -105,7 +106,7 @@ def test_the_age_and_the_creator_of_an_object_survive_a_snapshot(log: Log, clien
 
 
 def test_a_page_ends_with_the_name_that_fills_it(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.tables.object_table._PAGE_CHARACTERS", 2)
+    monkeypatch.setattr("concoord_ray.state_machine.tables.object_listings._PAGE_CHARACTERS", 2)
     for name in ("d", None, "b", "c", "a"):
         client.create(Counter, name=name)
     commands = ListObjects(), ListObjects(True, 1, 4), ListObjects(after=4), ListObjects(after=5)

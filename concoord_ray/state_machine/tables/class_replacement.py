@@ -1,0 +1,347 @@
+"""Give the instances in a group other classes: pickle the group, load a copy with the new classes, and swap it in.
+
+An ``upgrade`` does that, and so does the merge of two groups that have different versions of a class.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from types import CodeType, FunctionType, ModuleType, NoneType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray import coroutines
+from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
+from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
+from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
+from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
+from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
+from concoord_ray.pickling.state import StatePickler
+from concoord_ray.pickling.values import IMPORTED, Finder, Makers, MissingCode
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.tables.family_records import Blueprint
+from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Reference, Writer
+from concoord_ray.state_machine.tables.groups import Group, Record, Stub
+from concoord_ray.state_machine.tables.object_table import TableEffects
+from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library, whole_digest
+
+#: A budget so large that a digest covers the whole value instead of a sample.
+_UNLIMITED = 1 << 40
+
+
+def align_classes(group: Group, names: dict[str, Any], library: Library, effects: TableEffects) -> None:
+    """Prepare a group for a merge with another group, whose classes are ``names``.
+
+    Say that both groups have a class with the same full name and the same fields, and that this group only stores
+    instances of the class, without using it in its code. These instances are then converted to the other group's
+    version of the class. So keys that were equal in the two groups are still equal after the merge.
+    """
+    stored = {full_name: cls for code in group.codes for full_name, cls in code.names.items() if full_name in names}
+    changes = {full_name: names[full_name] for full_name, cls in stored.items() if cls is not names[full_name]}
+    changes = {full_name: cls for full_name, cls in changes.items() if fields_of(cls) == fields_of(stored[full_name])}
+    changes.update((each, names[each]) for each in names if each not in stored and package_of(each) in group.installed)
+    for record in group.objects.values() if changes else ():
+        changes = {full_name: cls for full_name, cls in changes.items() if not record.code.uses(full_name)}
+    if changes:
+        rebuild = Rebuild([group], library, effects, changes, dict(library.by_id))
+        rebuild.swap(rebuild.load_again())
+
+
+class _NeedsDefaults(Exception):
+    """Raised to load the data again with the slower unpickler, which sets the defaults of a class's new fields.
+
+    That is needed if instances cannot get those defaults from class attributes.
+    """
+
+
+class WouldShare(Exception):
+    """Raised to copy groups one by one, because each needs its own copy of a variable of the old code."""
+
+
+class Rebuild(Reader):
+    """Loads a copy of a group with other classes, and then replaces the group's data by the copy."""
+
+    def __init__(
+        self,
+        groups: list[Group],
+        library: Library,
+        effects: TableEffects,
+        names: dict[str, Any],
+        by_id: dict[Any, Any],
+    ) -> None:
+        """Several ``groups`` must be running, and have the same codes.
+
+        ``names`` are the new classes, by "module:Class". ``by_id`` is a copy of ``Library.by_id``, to which the classes
+        that arrive are added.
+        """
+        super().__init__(library, effects)
+        self._groups = groups
+        #: The one group, or a stand-in with the objects of all.
+        self.group = group = groups[0] if len(groups) == 1 else _union(groups)
+        self._inbound = effects.inbound
+        self._names = dict(names)
+        self._by_id = by_id
+        self._table = ClassTable(self._by_id, [self._names], replaces=True)
+        #: The ``Code`` that each object will have.
+        self._code_of: dict[int, Code] = {}
+        #: The id of the code that is replaced.
+        self._replaced = b""
+        #: The full names of the classes that an upgrade has sent.
+        self._upgraded: frozenset[str] = frozenset()
+        self._migrates = self._fills_defaults = False
+        self._resolved: dict[tuple[bytes, Reference], Any] = {}
+        self._stored = {code.id: code.stored for code in group.codes}
+        self._old_targets: list[Any] = []
+        self._object_id = next(iter(group.objects))
+
+    def load_upgraded(self, records: Sequence[Record], codes: Sequence[Code], *, migrates: bool) -> Loaded:
+        """Load a copy of the group with new code. The first of ``codes`` has the new class of ``records``."""
+        self._codes += codes
+        self._code_of.update((record.info.object_id, codes[0]) for record in records)
+        self._replaced = records[0].code.id
+        self._migrates = migrates
+        self._upgraded = frozenset(self._names)
+        return self.load_again()
+
+    def load_again(self) -> Loaded:
+        """Pickle the group if it is loaded, and return a copy that is unpickled with the new classes.
+
+        If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
+        """
+        group = self.group
+        data = self.group.data
+        if data is None:
+            writer = Writer(self._library, self._effects)
+            drops = group.frozen is not None
+            self._old_targets = self._inbound.of(group)
+            data = writer.write(group, self._old_targets, drops=drops)
+            self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
+        try:
+            loaded = self.load(group, data)
+        except _NeedsDefaults:
+            self._fills_defaults = True
+            loaded = self.load(group, data)
+        for object_id, code in self._code_of.items():
+            instance = loaded.instances[object_id]
+            if code.id != group.objects[object_id].code.id and type(instance) not in (code.cls, Blueprint, NoneType):
+                object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
+        return loaded
+
+    def receive(self, pickled: bytes) -> Callable[[Any], Any]:
+        """Unpickle the ``migrate`` function.
+
+        The classes that arrive with it are added to the group's code, because ``migrate`` may store instances of them.
+        """
+        table = ClassTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
+        function: Callable[[Any], Any] = table.load(pickled)
+        self._by_id.update(table.received)
+        for cls in table.classes():
+            self._use(cls)
+        return function
+
+    def open_opaque(self, opaque: OpaqueValue) -> Any:
+        """Open an opaque value of the copy for good, with the new classes."""
+        for version in opaque.versions():
+            if version.full_name in self._names:
+                _check_fields(version.full_name, version.fields, self._names[version.full_name])
+        table = GroupTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
+
+        def load(data: bytes, resolve: Resolve) -> Any:
+            return ConvertingUnpickler(io.BytesIO(data), Finder(table.makers, resolve), with_defaults).load()
+
+        value = opaque.load(load, for_good=True)
+        for cls in (*table.classes(), *table.replacements):
+            self._use(cls)
+        return value
+
+    def _opaque(self, data: bytes | None, parts: tuple[Any, ...]) -> Any:
+        """Restore an ``OpaqueValue``, or the value in it if that has one of the upgraded classes."""
+        opaque = OpaqueValue(data, parts)
+        is_upgraded = any(version.full_name in self._upgraded for version in opaque.versions())
+        return self.open_opaque(opaque) if is_upgraded else opaque
+
+    def swap(self, loaded: Loaded) -> None:
+        """Replace the group's data and code by those of the copy."""
+        group = self.group
+        library = self._library
+        for cls in self._table.replacements:
+            self._use(cls)
+        for each in self._groups:
+            before = each.codes
+            each.codes = tuple(map(library.retain, self._codes))
+            for code in before:
+                library.release(code)
+            each.add_installed(package for code in each.codes for package in code.stored.installed)
+        for object_id, record in group.objects.items():
+            record.code = library.codes[self._code_of[object_id].id]
+        if group.data is None:
+            new = {identity(old): target for old, target in zip(self._old_targets, loaded.targets, strict=True)}
+            if group.frozen is not None:
+                group.frozen = group.frozen.replaced(lambda target: new[identity(target)])
+            elif new:
+                self._inbound.replace(lambda target: new.get(identity(target), target))
+        elif group.frozen is None:
+            self._inbound.replace(lambda it: loaded.targets[it.index] if type(it) is Stub and group.has(it) else it)
+        for each in self._groups:
+            each.install(*loaded)
+
+    @override
+    def _prepare(self, group: Group) -> None:
+        """Choose the code of the objects that are not upgraded. Copy changed variables into the new code."""
+        kept: dict[Code, Code] = {}
+        for object_id, record in group.objects.items():
+            if object_id not in self._code_of:
+                if record.code not in kept:
+                    kept[record.code] = self._keep(record.code)
+                self._code_of[object_id] = kept[record.code]
+        # Copy the variables only if no other object uses the new code yet. Otherwise the copies would overwrite values
+        # that those other objects rely on.
+        if self._replaced and self._codes[0].users == 1:
+            parts = self.parts(self._codes[0])
+            for name in self._stored[self._replaced].changed:
+                if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
+                    parts.assign(name, self._copy(self._replaced, name))
+            del self._parts[self._codes[0]]  # The data may refer to items of the variables.
+
+    def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
+        """Return whether a variable of the old code is equal to ``value``."""
+        before = whole_digest(self._copy(code_id, name), budget=_UNLIMITED)
+        return before == whole_digest(value, budget=_UNLIMITED)
+
+    @override
+    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+        makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
+        if self._fills_defaults:
+            return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
+        return super()._unpickler(file, makers)
+
+    def _keep(self, code: Code) -> Code:
+        """Return the ``Code`` for an object that is not upgraded: its old code, changed to use the new classes."""
+        full_name = code.stored.full_name
+        if not code.is_runnable and full_name in self._names:
+            code = self._library.code_of(self._names[full_name])
+        elif self._library.load(code).classes:
+            code = self._library.code_of(self._rebound(code.cls))
+        self._names.update({**code.names, **self._names})
+        return self._add(code)
+
+    def _rebound(self, cls: Any) -> Any:
+        """Return the old class ``cls``. If it uses a class that is replaced, return a copy that uses the new class."""
+        pickled = ChunkedBytes()
+        version = sent_version(cls)
+        StatePickler(pickled).dump(cls)
+        others = {name: each for name, each in self._names.items() if version is None or name != version.full_name}
+        table = ClassTable(self._by_id, [others], replaces=True)
+        rebound = table.load(bytes(pickled))
+        self._by_id.update(table.received)
+        return rebound
+
+    def _add(self, code: Code) -> Code:
+        if all(each.id != code.id for each in self._codes):
+            self._codes.append(code)
+        return code
+
+    def _use(self, cls: Any) -> Any:
+        version = sent_version(cls)
+        if version is not None and all(version.id not in code.classes for code in self._codes):
+            self._add(self._library.code_of(cls))
+        return cls
+
+    @override
+    def _class_of(self, object_id: int, code_id: bytes) -> Any:
+        return (self._code_of.get(object_id) or self._keep(self._library.codes[code_id])).cls
+
+    @override
+    def _resolve(self, code_id: bytes, reference: Reference) -> Any:
+        key = code_id, reference
+        if key not in self._resolved:
+            kind, *rest = reference
+            find: Any = {"class": self._class, "part": self._part, "globals": self._globals}[kind]
+            self._resolved[key] = find(code_id, *rest)
+        return self._resolved[key]
+
+    def _class(self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...]) -> Any:
+        code = self._library.codes[code_id]
+        if name in self._names and (code_id == self._replaced or not name.startswith(LOCAL) or not code.is_runnable):
+            _check_fields(name, fields, self._names[name])
+            cls = self._names[name]
+            added = defaults_of(cls).keys() - fields if hasattr(cls, "__dataclass_fields__") else ()
+            if not self._fills_defaults and any(has_fixed_layout(cls) or not hasattr(cls, each) for each in added):
+                raise _NeedsDefaults
+            return self._use(cls)
+        if not code.is_runnable:
+            raise OtherPython(name or code.origin, code.stored.python or (), name)
+        return self._use(self._rebound(self._library.load(code).classes[class_id]))
+
+    def _part(self, code_id: bytes, name: str) -> Any:
+        """Return the replacement for a function or variable of the old code that the data refer to.
+
+        A function is replaced by the new code's function of the same name, and a variable by the new code's variable if
+        that has an equal value. Otherwise the result is a copy of the old function or variable.
+        """
+        for code in self._codes:
+            values = self.parts(code).values
+            # ``migrate`` gets a copy of a collection, so that a failed migration cannot change a collection that other
+            # objects share.
+            if name in values and not (self._migrates and isinstance(values[name], Collection)):
+                is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
+                if is_code or self._is_as_before(code_id, name, values[name]):
+                    return values[name]
+        copy = self._copy(code_id, name)
+        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
+            raise WouldShare
+        return copy
+
+    def _copy(self, code_id: bytes, name: str) -> Any:
+        key = code_id, ("copy", name)
+        if key not in self._resolved:
+            self._resolved[key] = self._unpickle(ChunkedBytes.of(self._stored[code_id].copies[name]))[0]
+        return self._resolved[key]
+
+    def _globals(self, code_id: bytes, name: str) -> dict[str, Any]:
+        """Return a new dict of globals for functions of the old code.
+
+        Unpickling writes to this dict, so the globals of the new code cannot be used.
+        """
+        return {"__name__": name.partition(":")[0]}
+
+    @override
+    def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
+        for code in self._codes:
+            if name in self.parts(code).bytecode:
+                return self.parts(code).bytecode[name]
+        return super()._recompiled(name, python)
+
+
+def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
+    """Find a class or function. A suspended task may name one that only another version of asyncio has."""
+    try:
+        return find(module, name)
+    except MissingCode:
+        if not module.startswith("asyncio."):
+            raise
+        return coroutines.Vanished
+
+
+def _union(groups: Sequence[Group]) -> Group:
+    objects = {object_id: record for group in groups for object_id, record in group.objects.items()}
+    deleted = {object_id: each for group in groups for object_id, each in group.deleted.items()}
+    return Group(objects, deleted, groups[0].codes)
+
+
+def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
+    """Raise TypeError if values would land in the wrong fields of a new class, or distinct keys would be equal."""
+    new = fields_of(cls)
+    if not old or new == old:
+        return
+    is_positional = issubclass(cls, tuple) or (has_fixed_layout(cls) and hasattr(cls, "__setstate__"))
+    is_key = cls.__hash__ not in (None, object.__hash__)
+    if (is_positional and new[: len(old)] != old) or (is_key and not set(old) <= set(new)):
+        raise TypeError(
+            f"{name} had the fields ({', '.join(old)}) and now has ({', '.join(new)}), so stored values would be mixed "
+            f"up. Only add fields, at the end; or give the new class another name, and convert the values in migrate."
+        )

@@ -1,0 +1,59 @@
+"""Find the objects of a group that neither a handle nor another object refers to.
+
+An object without a name lives while a process has a handle of it (``handle_references``), or another object of its
+group refers to it. To find out the latter, the group is pickled, beginning with the objects that are kept anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.state_machine.tables.answers import Answer, run
+from concoord_ray.state_machine.tables.group_data import Writer
+from concoord_ray.state_machine.tables.groups import FIRST_SEARCH, Group
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+
+#: Tells by an object's id whether it is permanent or has a handle.
+IsKept = Callable[[int], bool]
+
+
+def find_garbage(objects: ObjectTable, context: CallContext, group: Group, is_kept: IsKept, lost: int) -> list[int]:
+    """Return the objects of a group that can be deleted, since neither a handle nor another object refers to them.
+
+    ``lost`` objects of the group were deleted, or have lost their last handle, since the last call. A search costs as
+    much as a snapshot of the group, so the next search waits until the group may have doubled. An object is garbage
+    only if two searches in a row found it unreachable, because a result with a handle of it may be on its way to a
+    caller.
+    """
+    if not any(map(is_kept, group.objects)):
+        return list(group.objects)
+    group.until_search -= lost
+    if group.until_search > 0 or not group.is_running:
+        return []
+    unreached = find_unreached(objects, context, group, is_kept)
+    garbage = sorted(set(unreached).intersection(group.unreached))
+    group.unreached = tuple(unreached)
+    group.until_search = max(FIRST_SEARCH, len(group.objects) - len(unreached))
+    return garbage
+
+
+def find_unreached(objects: ObjectTable, context: CallContext, group: Group, is_kept: IsKept) -> list[int]:
+    """Return the ids of the objects that cannot be reached from any object that is kept.
+
+    Return none if the group cannot be pickled, which the next snapshot reports. Also forget the deleted objects whose
+    instance and primitives are no longer referred to.
+    """
+    ids_or_error = run(context, _search, (objects, group, is_kept))
+    return [] if type(ids_or_error) is Answer else ids_or_error
+
+
+def _search(objects: ObjectTable, group: Group, is_kept: IsKept) -> list[int]:
+    writer = Writer(objects.library, objects.effects)
+    targets = objects.effects.inbound.of(group)
+    if group.deleted:
+        from_all = writer.reached_from(group, group.objects, targets)
+        for object_id in group.deleted.keys() - from_all.objects - from_all.through_primitives:
+            objects.forget_deleted(object_id)
+    from_kept = writer.reached_from(group, filter(is_kept, group.objects), targets)
+    return [object_id for object_id in group.objects if object_id not in from_kept.objects]

@@ -1,0 +1,138 @@
+"""Count the handles that processes have of unnamed objects, which are deleted when their last handle is gone."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from concoord_ray.protocol.commands import HandleRef
+
+#: A session, by its id, or a job, by its name.
+Keeper = int | str
+
+
+class Keepers:
+    """Counts the references from sessions to unnamed objects, which are deleted when their last handle is gone.
+
+    A session has one ``HandleRef`` for each handle that its process has received. Each reference has its own number, so
+    it does no harm if the process reports the same handle twice. Objects that are not listed here are *permanent*: they
+    live until somebody deletes them.
+
+    A process is *giving* a handle while it sends the handle to other processes. Only the giver keeps the object alive
+    until the receivers report their own references. If the giver dies before it reports that it has finished, nobody
+    knows whether a receiver has the handle. The giver's job then gets a reference, until that job has ended too. If
+    the job is unknown, the object becomes permanent.
+
+    A session that expires keeps its references, since its process may only be paused. They go when its job has ended.
+    """
+
+    def __init__(self) -> None:
+        #: The job of each session that has references, if it is known.
+        self.jobs: dict[Any, str] = {}
+        #: For each session or job: its references, and whether it is giving each handle to other processes.
+        self._of_session: dict[Keeper, dict[HandleRef, bool]] = {}
+        #: For each counted object: (session, number) of its references.
+        self._on_object: dict[int, dict[tuple[Keeper, int], None]] = {}
+
+    def __len__(self) -> int:
+        return len(self._on_object)
+
+    def stored(self) -> tuple[list[int], list[tuple[Keeper, HandleRef, bool]]]:
+        """Return the ids of the counted objects, and all references as (session, reference, is being given)."""
+        references = [
+            (session, *each) for session, of_session in self._of_session.items() for each in of_session.items()
+        ]
+        return list(self._on_object), references
+
+    def restore(
+        self, objects: list[int], references: list[tuple[Keeper, HandleRef, bool]], jobs: dict[int, str]
+    ) -> None:
+        """Replace the contents by what ``stored`` has returned, and ``jobs``."""
+        self._of_session = {}
+        self._on_object = {object_id: {} for object_id in objects}
+        self.jobs = jobs
+        for session, reference, is_giving in references:
+            self.add(session, (reference,), is_giving=is_giving)
+
+    def is_kept(self, object_id: int) -> bool:
+        """Return whether an object is permanent, or some session has a reference to it."""
+        return bool(self._on_object.get(object_id, True))
+
+    def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
+        """Return the references of a session."""
+        return tuple(self._of_session.get(session, ()))
+
+    def begin(self, session: int, object_id: int, job: str) -> None:
+        """Start counting the references to a new object. The session that created it has the first reference."""
+        self._on_object[object_id] = {}
+        self.add(session, (HandleRef(object_id),), job)
+
+    def begin_unkept(self, object_id: int) -> None:
+        """Start counting the references to a new object of which no process has a handle."""
+        self._on_object[object_id] = {}
+
+    def add(
+        self, session: Keeper, references: Collection[HandleRef], job: str = "", *, is_giving: bool = False
+    ) -> None:
+        """Add references of a session. References to deleted or permanent objects are ignored."""
+        for reference in references:
+            if reference.object_id in self._on_object:
+                self._on_object[reference.object_id][session, reference.number] = None
+                of_session = self._of_session.setdefault(session, {})
+                of_session[reference] = is_giving or of_session.get(reference, False)
+                if job:
+                    self.jobs[session] = job
+
+    def keep_for(self, job: str, objects: Collection[int]) -> None:
+        """Keep objects until a job has ended. Without a job they become permanent."""
+        if job:
+            self.add(job, list(map(HandleRef, objects)))
+        else:
+            self.forget(objects)
+
+    def move(self, session: int, successor: int) -> None:
+        """Move the references of a session to the next session of the same process."""
+        for reference in self.kept_by(session):
+            self.add(
+                successor, (reference,), self.jobs.get(session, ""), is_giving=self._of_session[session][reference]
+            )
+            self._remove(session, reference)
+
+    def let_go(self, session: Keeper, references: Collection[HandleRef]) -> list[int]:
+        """Remove references of a session. Return the ids of the objects that have lost their last reference."""
+        gone = [reference for reference in references if reference in self._of_session.get(session, ())]
+        for reference in gone:
+            self._remove(session, reference)
+        return [reference.object_id for reference in gone if not self.is_kept(reference.object_id)]
+
+    def end(self, session: int) -> list[int]:
+        """Remove all references of a session whose process has ended.
+
+        Return the ids of the objects that have lost their last reference.
+        """
+        given = [reference.object_id for reference in self.kept_by(session) if self._of_session[session][reference]]
+        self.keep_for(self.jobs.get(session, ""), given)
+        return self.let_go(session, self.kept_by(session))
+
+    def end_job(self, job: str) -> list[int]:
+        """Remove all references of a job that has ended, and of its sessions. The result is as for ``end``."""
+        keepers = [job, *(session for session, its_job in self.jobs.items() if its_job == job)]
+        return [object_id for keeper in keepers for object_id in self.let_go(keeper, self.kept_by(keeper))]
+
+    def keep_all(self) -> None:
+        """Make every object permanent that has a reference, since others may have been lost with a part of the log."""
+        self.forget([object_id for object_id, references in self._on_object.items() if references])
+
+    def forget(self, objects: Collection[int]) -> None:
+        """Stop counting the references to these objects, because they were deleted or have become permanent."""
+        for object_id in objects:
+            for session, number in tuple(self._on_object.get(object_id, ())):
+                self._remove(session, HandleRef(object_id, number))
+            self._on_object.pop(object_id, None)
+
+    def _remove(self, session: Keeper, reference: HandleRef) -> None:
+        del self._on_object[reference.object_id][session, reference.number]
+        del self._of_session[session][reference]
+        if not self._of_session[session]:
+            del self._of_session[session]
+            self.jobs.pop(session, None)

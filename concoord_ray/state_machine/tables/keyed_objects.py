@@ -1,0 +1,155 @@
+"""The objects for the keys of families: find them, add them, and tell which blueprint each was constructed from.
+
+The object for a key is an ordinary object of the table, with a name such as "users[17]". ``state_machine.families``
+decides when one is created.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
+from concoord_ray.pickling.state import by_identity, check
+from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.tables.family_records import Blueprint
+from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+
+#: The methods of a family itself, with their flags. All other methods are for the objects of its keys.
+FAMILY_METHODS = {CONTAINS: int(MethodFlag.READONLY), CONFIGURE: 0}
+
+
+class KeyedObjects:
+    """The objects of an ``ObjectTable``, by their family and key."""
+
+    def __init__(self, objects: ObjectTable) -> None:
+        self._objects = objects
+        #: Objects for keys that stay even if they are as new. Only the replay of kept calls has any.
+        self.pinned: Collection[int] = ()
+
+    def find(self, key: FamilyKey) -> Record | None:
+        """Return the object for a key, None if it has none."""
+        family_id, key_text = key
+        family = self._objects.by_id.get(family_id)
+        if family is None:
+            return None
+        info = self._objects.find(keyed_name(family.info.name, key_text))
+        # An object that is not of this family may have taken the name.
+        if info is None or info.family != family_id:
+            return None
+        return self._objects.by_id[info.object_id]
+
+    def target_of(self, command: Call) -> int:
+        """Return the id of the object that a call is for. If that is a key without an object, return its family's."""
+        if not command.family_keys or command.method in FAMILY_METHODS:
+            return command.object_id
+        # A call of a key lists that key first. The other keys are those of handles among the arguments.
+        family_id, _ = key = command.family_keys[0]
+        record = self.find(key) if family_id == command.object_id else None
+        return command.object_id if record is None else record.info.object_id
+
+    def with_members(self, object_id: int) -> list[Record]:
+        """Return an object, if it exists. A family is followed by the objects for its keys."""
+        record = self._objects.record(object_id)
+        if record is None:
+            return []
+        if not record.info.is_family:
+            return [record]
+        return [member for member in self._objects.by_id.values() if member.info.family == object_id]
+
+    def add(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
+        """Add the object for a key, without an instance. It joins ``group``, or gets a group of its own."""
+        if group is None:
+            codes = tuple(map(self._objects.library.retain, family.group.codes))
+            group = Group(codes=codes, installed=family.group.installed)
+        name = keyed_name(family.info.name, key_text)
+        info = msgspec.structs.replace(
+            family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
+        )
+        record = Record(info, family.code, group, past_classes=family.past_classes)
+        self._objects.add(record)
+        return record
+
+    def key_text(self, object_id: int, receivers: Iterable[Any], argument_ids: Iterable[int]) -> str:
+        """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``.
+
+        A receiver is looked for in the group of ``object_id``, and in those of ``argument_ids``, since a read or a
+        guard reaches the groups of its arguments without joining them.
+        """
+        called = self._objects.record(object_id)
+        if called is None:
+            return ""
+        groups = dict.fromkeys(filter(None, map(self._objects.group, (object_id, *argument_ids))))
+        for receiver in receivers:
+            # While the constructor runs, the record has no instance yet.
+            is_constructed = called.instance is None and type(receiver) is called.code.cls
+            if receiver is called.instance or is_constructed:
+                break
+            for group in groups:
+                for record in group.objects.values():
+                    if record.instance is receiver:
+                        return record.info.key_text
+        # A family runs the constructor for ``Blueprint.new``, which has no key.
+        return text_of_key("") if called.info.is_family else called.info.key_text
+
+    # Blueprints.
+
+    def blueprint(self, family_id: int) -> Blueprint | None:
+        """Return the blueprint of a family. Return None if the family is deleted, frozen or not loaded."""
+        family = self._objects.by_id.get(family_id)
+        return family.instance if family is not None and family.group.is_running else None
+
+    def configure(
+        self, family: Record, args: tuple[Any, ...], kwargs: dict[str, Any], shared: Sequence[Record]
+    ) -> None:
+        """Give a family other arguments for its next objects. If they are refused, it keeps the present ones.
+
+        ``shared`` are the replicated objects among the arguments.
+        """
+        cls = family.code.cls
+        instances = [record.instance for record in shared]
+        blueprint = Blueprint(cls, args, kwargs, instances)
+        check(blueprint, by_identity(instances))
+        infos = {identity(record.instance): record.info for record in shared}
+        texts = default_texts(cls) | argument_texts(cls, args, kwargs, lambda argument: infos.get(identity(argument)))
+        if IDLE_TTL in family.info.given:
+            texts[IDLE_TTL] = family.info.given[IDLE_TTL]
+        members = self.with_members(family.info.object_id)
+        blueprint.replace(family.instance, [member.info.key_text for member in members if member is not family])
+        family.instance = blueprint
+        family.info = msgspec.structs.replace(family.info, given=texts)
+
+    def forget_blueprint(self, object_id: int) -> None:
+        """Let the object for a key count as one of its family's present blueprint."""
+        info = self._objects.info(object_id)
+        if info is None or not info.key_text:
+            return
+        blueprint = self.blueprint(info.family)
+        if blueprint is not None:
+            blueprint.earlier.pop(info.key_text, None)
+
+    def unused_instance(self, object_id: int) -> Any:
+        """Return the instance with which to compare a key's object, to see whether it is as new (``Blueprint.new``).
+
+        Return None if the object must stay, whatever its state.
+        """
+        record = self._objects.by_id.get(object_id)
+        if record is None or not record.info.key_text or not record.is_usable or object_id in self.pinned:
+            return None
+        present = self.blueprint(record.info.family)
+        if present is None:
+            return None
+        unused = present.earlier.get(record.info.key_text, present).new
+        return unused if type(unused) is type(record.instance) else None
+
+
+def not_one_object(family: ObjectInfo) -> TypeError:
+    """Return the error for the use of a family where one object is needed."""
+    return TypeError(
+        f"{family.name!r} is a family, not one {family.class_name}: use the handle of one key, family[key]"
+    )

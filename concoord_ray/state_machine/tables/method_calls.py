@@ -1,0 +1,221 @@
+"""Call the method of a replicated object, and turn its result into an answer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from operator import attrgetter
+from types import CoroutineType
+from typing import Any
+
+import msgspec
+
+from concoord_ray import coroutines
+from concoord_ray.pickling import values
+from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Call, MethodFlag, encode_plain
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
+from concoord_ray.runtime.context import CallContext, Waiter
+from concoord_ray.runtime.methods import OPERATORS, completed, no_method, with_command
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
+from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
+from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
+from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
+from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
+
+#: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+_TAKES_COMMAND = int(MethodFlag.TAKES_COMMAND)
+_PARKS = int(MethodFlag.PARKS)
+_IN_CALLER = int(MethodFlag.IN_CALLER)
+_GUARDED = int(MethodFlag.GUARDED)
+_TAKES = int(MethodFlag.TAKES)
+_ON_LOOP = int(MethodFlag.ON_LOOP)
+_GUARDED_OR_ON_LOOP = _GUARDED | _ON_LOOP
+_IN_CALLER_OR_PROPERTY = _IN_CALLER | int(MethodFlag.PROPERTY)
+_WAYS_TO_WAIT = _PARKS | _GUARDED | int(MethodFlag.SUSPENDS)
+
+#: The most common answers.
+_NONE = Answer(PLAIN, encode_plain(None))
+_TRUE = Answer(PLAIN, encode_plain(True))
+
+
+class MethodCaller:
+    """Runs calls on the objects of one table."""
+
+    def __init__(
+        self, objects: ObjectTable, keyed_objects: KeyedObjects, arguments: ArgumentDecoder, guards: GuardEvaluator
+    ) -> None:
+        self._objects = objects
+        self._keyed_objects = keyed_objects
+        self._arguments = arguments
+        self._guards = guards
+
+    def call(self, context: CallContext, command: Call) -> Any:
+        """Call a method and return its result, not yet encoded; or an ``Answer`` if it raised or was refused."""
+        record = self._objects.by_id.get(command.object_id)
+        if record is None or record.instance is None or record.group.frozen is not None:
+            return refuse_unusable(command.object_id, record)
+        context.method = command.method
+        record.last_caller = context.session
+        if record.suspension is not None:
+            may_run = record.suspension.runs_releases and self._objects.gives_back(command)
+            if not may_run:
+                return refuse_unusable(command.object_id, record)
+        mark(command.object_id, f"{record.info.class_name}.{command.method}")
+        flags = record.info.methods.get(command.method, 0)
+        if not flags & _GUARDED_OR_ON_LOOP:
+            return run(context, self._invoke, (record, context, command))
+        invoke = self._invoke_or_park if flags & _GUARDED else self._invoke
+        with coroutines.running() if flags & _ON_LOOP else nullcontext():
+            return run(context, invoke, (record, context, command))
+
+    def run_ready(self, object_id: int, context_of: Callable[[Waiter], CallContext]) -> tuple[Waiter, str, Any] | None:
+        """Run the next waiting call whose guard holds. Return (waiter, method, result), or None if none is ready.
+
+        ``context_of`` unparks the call, and returns the context to run it in.
+        """
+        record = self._objects.by_id.get(object_id)
+        if record is None:
+            return None
+        ready = self._guards.take_ready(record)
+        if ready is None:
+            return None
+        context = context_of(ready.waiter)
+        mark(object_id, f"{record.info.class_name}.{ready.call.method}")
+        if ready.error is not None:
+            return ready.waiter, ready.call.method, raised(ready.error)
+        with loop_for(record):
+            result = run(context, self._invoke, (record, context, ready.call))
+        return ready.waiter, ready.call.method, result
+
+    def encode_result(self, object_id: int, result: Any) -> Answer:
+        """Return the result of an object's method as an answer; replicated objects in it become handles."""
+        if result is None or result is True:
+            return _TRUE if result else _NONE
+        if type(result) in PLAIN_TYPES or object_id not in self._objects.by_id:
+            return value(result)
+        return value(result, partial(self._objects_in_groups, (object_id,)))
+
+    def _objects_in_groups(self, object_ids: Iterable[int]) -> values.Objects:
+        """Return the objects in the groups of these objects, also deleted ones, by the identity of their instances."""
+        ensemble = self._objects.ensemble
+        by_identity: dict[int, tuple[str, Any]] = {}
+        for object_id in object_ids:
+            group = self._objects[object_id].group
+            for deleted in group.deleted.values():
+                by_identity[identity(deleted.instance())] = ensemble, deleted.info
+            for record in group.objects.values():
+                by_identity[identity(record.instance)] = ensemble, record.info
+        return by_identity
+
+    def _invoke_or_park(self, record: Record, context: CallContext, command: Call) -> Any:
+        """Run a ``@when`` method if its guard holds, and otherwise park the call."""
+        command = msgspec.structs.replace(command, args=bytes(command.args))  # Large ones are a memoryview.
+        parked = self._guards.park_unless_ready(record, command)
+        if parked is not None:
+            return parked
+        mark(command.object_id, f"{record.info.class_name}.{command.method}")
+        return run(context, self._invoke, (record, context, command))
+
+    def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
+        """Decode the arguments, run the method, and return its result.
+
+        Every call passes through here, so the usual steps have no functions of their own.
+        """
+        method = command.method
+        flags = record.info.methods.get(method)
+        if flags is None or flags & _IN_CALLER_OR_PROPERTY:
+            return self._invoke_special(record, context, command, flags)
+
+        positional: tuple[Any, ...] = ()
+        keywords: dict[str, Any] = {}
+        given: list[int] = []
+        if command.args:
+            context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
+            decode = self._arguments.decode_for_read if flags & _READONLY else self._arguments.decode_for_write
+            positional, keywords = values.plain_arguments(command.args) or decode(record, command, given)
+        # This comes after the arguments, which may have brought user code into the group, or drawn random numbers.
+        if record.group.has_user_code:
+            context.begin_user_code()
+
+        context.may_wait = flags & _WAYS_TO_WAIT == _PARKS
+        bound = getattr(record.instance, method)
+        if flags & _TAKES_COMMAND:
+            positional = with_command(bound, positional, keywords, context)
+        result = bound(*positional, **keywords)
+        if type(result) is CoroutineType:
+            result = _start_coroutine(result, flags, context)
+
+        if record.code.shared.unchanged and not flags & _READONLY:
+            record.code.shared.check(context, method, self._objects.effects.time_ns)
+        if method in OPERATORS:
+            return _make_sendable(record.instance, method, result)
+        if given and flags & _READONLY:
+            # A read does not merge groups, so ``encode_result`` would not know the objects among its arguments.
+            return value(result, partial(self._objects_in_groups, (record.info.object_id, *given)))
+        return result
+
+    def _invoke_special(self, record: Record, context: CallContext, command: Call, flags: int | None) -> Any:
+        """Run a call that names no ordinary method of the class. ``flags`` is None if the class lacks the name."""
+        method = command.method
+        if record.group.has_user_code and not command.args:
+            context.begin_user_code()
+        if flags is None:
+            # Proxies call these two to show an object. No handle has methods of these names.
+            if method == "__repr__":
+                return repr(record.instance)
+            if method == "__str__":
+                return str(record.instance)
+            if method == CONTAINS and record.info.is_family:
+                return self._has_key(record, command)
+            if method == CONFIGURE and record.info.is_family:
+                return self._configure(record, context, command)
+        if flags is None or flags & _IN_CALLER:
+            raise no_method(record.info, method)
+        # A property. ``getattr`` is avoided, because its use of the stack shrinks once Python 3.11 has specialized it.
+        return attrgetter(method)(record.instance)
+
+    def _has_key(self, family: Record, command: Call) -> bool:
+        """Run ``key in family``."""
+        args, kwargs = self._arguments.decode_for_read(family, command, [])
+        key = family.info.object_id, text_of_key(*args, **kwargs)
+        return self._keyed_objects.find(key) is not None
+
+    def _configure(self, family: Record, context: CallContext, command: Call) -> None:
+        """Run ``family.configure(...)``."""
+        context.effects.changing()
+        given: list[int] = []
+        args, kwargs = self._arguments.decode_for_write(family, command, given)
+        context.begin_user_code()
+        self._keyed_objects.configure(family, args, kwargs, [self._objects[object_id] for object_id in given])
+        context.effects.audit(context, f"configure of {context.effects.named(command.object_id)}")
+
+
+def loop_for(record: Record | None) -> AbstractContextManager[None]:
+    """Return the context in which to run an object's code: with a running event loop, if its class has async code.
+
+    Other classes get none, since a library that they use may call ``asyncio.run``.
+    """
+    if record is None:
+        return nullcontext()
+    # All methods of a class have this flag, or none has.
+    flags = next(iter(record.info.methods.values()), 0)
+    return coroutines.running() if flags & _ON_LOOP else nullcontext()
+
+
+def _start_coroutine(coroutine: Any, flags: int, context: CallContext) -> Any:
+    """Run the coroutine of an async method: to its end if the method is a read, and otherwise as a task."""
+    if flags & _READONLY:
+        return completed(coroutine)
+    return context.effects.tasks_of(context.object_id).call(coroutine, takes=bool(flags & _TAKES))
+
+
+def _make_sendable(instance: Any, operator: str, result: Any) -> Any:
+    """Return an operator's result in a form that can be sent. An iterator is read to its end; ``self`` becomes None."""
+    if result is instance:
+        return None
+    return iter(list(result)) if operator in ("__iter__", "__reversed__") else result

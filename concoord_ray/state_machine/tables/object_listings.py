@@ -1,0 +1,127 @@
+"""List the objects in pages, for ``list_objects`` and a family's keys; and describe one object, for ``inspect``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from reprlib import Repr
+from typing import Any
+
+from concoord_ray.pickling.state import by_identity, size_of
+from concoord_ray.protocol.callers import Creator, job_id_of
+from concoord_ray.protocol.commands import DescribeObject, ListObjects, encode_message
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport
+from concoord_ray.runtime.safe_repr import ADDRESS, text_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name
+from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.holders_and_waiters import use
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.sessions import Session
+
+#: A page of a listing looks at this many ids, and ends sooner if its names have this many characters.
+_PAGE_IDS = 2000
+_PAGE_CHARACTERS = 100_000
+#: The rest of a ``ListedObject`` counts as this many characters.
+_DETAILS_CHARACTERS = 300
+
+#: Characters shown of an object's repr.
+_REPR_CHARACTERS = 2_000
+#: Characters shown of each attribute, if the object has no repr of its own.
+_ATTRIBUTE_CHARACTERS = 100
+
+
+def list_page(objects: ObjectTable, command: ListObjects) -> bytes:
+    """Answer ``ListObjects``."""
+    below = command.below or objects.next_id
+    rows: list[tuple[int, ListedObject | str | None]] = []
+    room = _PAGE_CHARACTERS
+    last_id = 0
+    for last_id in objects.ids_between(command.after, below, _PAGE_IDS):
+        record = objects.record(last_id)
+        if record is None or (command.family and record.info.family != command.family):
+            continue
+        name = record.info.key_text if command.family else record.info.name
+        if not name and not command.unnamed:
+            continue
+        room -= len(name or "")
+        if command.details:
+            rows.append((last_id, _details_of(record)))
+            room -= _DETAILS_CHARACTERS
+        else:
+            rows.append((last_id, name))
+        if room < 0:
+            break
+    has_next_page = bool(objects.ids_between(last_id, below, limit=1))
+    return encode_message((rows, last_id if has_next_page else 0, below))
+
+
+def _details_of(record: Record) -> ListedObject:
+    creator = record.creator or Creator()
+    return ListedObject(
+        object_id=record.info.object_id,
+        name=record.info.name,
+        class_name=record.info.class_name,
+        created_s=record.created_ns / 1e9 or None,
+        job=job_id_of(creator.job),
+        file=creator.file,
+        line=creator.line,
+    )
+
+
+def describe_object(
+    objects: ObjectTable, command: DescribeObject, sessions: Iterable[Session], copies_of: Callable[[Group], str]
+) -> bytes | Answer:
+    """Answer ``DescribeObject``. ``copies_of`` says how a group is replicated by state."""
+    info = objects.info(command.object_id) if command.object_id else objects.find(command.name)
+    if info is None:
+        return no_such_id(command.object_id) if command.object_id else no_such_name(command.name)
+    record = objects[info.object_id]
+    object_use = use(sessions, info, command.limit)
+    text = "<quarantined>"
+    size_bytes = None
+    fault = replicated_by_state = ""
+    if record.is_usable:
+        mark(info.object_id, f"{info.class_name}.__repr__")
+        size_bytes, fault = _measure(record)
+        text = short_repr(record.instance)
+        replicated_by_state = copies_of(record.group)
+    report = ObjectReport(
+        info=info,
+        origin=record.code.origin,
+        text=text,
+        size_bytes=size_bytes,
+        use=object_use,
+        fault=fault,
+        timer_failure=record.timer_failure,
+        replicated_by_state=replicated_by_state,
+    )
+    return encode_message(report)
+
+
+def _measure(record: Record) -> tuple[int | None, str]:
+    """Return ``ObjectReport.size_bytes`` and ``ObjectReport.fault``. The group's other objects do not count."""
+    others = by_identity(other.instance for other in record.group.objects.values())
+    try:
+        return size_of(record.instance, others, MOST_BYTES), ""
+    except BaseException as error:  # Pickling runs user code, which may raise anything.
+        if is_out_of_memory(error):
+            raise
+        return None, f"{type(error).__name__}: {text_of(error)}"
+
+
+def short_repr(instance: Any) -> str:
+    """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes."""
+    try:
+        text = repr(instance)
+    except BaseException as error:  # User code: the rest of the report is still given.
+        if is_out_of_memory(error):
+            raise
+        return f"<__repr__ raised {type(error).__name__}: {text_of(error)}>"
+    if text == object.__repr__(instance):
+        brief = Repr()
+        brief.maxstring = brief.maxother = _ATTRIBUTE_CHARACTERS
+        attributes = (f"{name}={brief.repr(value)}" for name, value in getattr(instance, "__dict__", {}).items())
+        text = f"{type(instance).__name__}({', '.join(attributes)})"
+    text = ADDRESS.sub("", text)  # Addresses differ between replicas.
+    return text if len(text) <= _REPR_CHARACTERS else f"{text[:_REPR_CHARACTERS]}... ({len(text)} characters)"
