@@ -32,13 +32,16 @@ OUTSIDE_LOG = -1
 #: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
 #: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
 RULES_VERSION = 5
+#: The size of ``Batch.entropy``.
 ENTROPY_BYTES = 32
+#: In place of a session's number: the message or entry belongs to no session.
+NO_SESSION = 0
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """One command of one session. ``acks`` are ranges [first, last] of seqs whose replies the client has.
 
-    Session 0 stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``Keep`` use it.
+    ``NO_SESSION`` stands for the ensemble itself; ``OpenSession``, ``ExpireSession`` and ``Keep`` use it.
     """
 
     session: int

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 
 from concoord_ray.paxos.messages import Member
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import ShowOutput
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.printed_text import LooseOutput
+from concoord_ray.replication.reply_routes import Outbox
 
 #: At most this much output waits for clients that cannot be reached yet.
 _HELD_BYTES = 4 << 20
@@ -18,12 +18,11 @@ _HELD_BYTES = 4 << 20
 class OutputRelay:
     """Sends loose output to the client of its session, or else leaves it to the leader's own console."""
 
-    def __init__(self, replica: Replica, try_send: Callable[[Member, ShowOutput], bool]) -> None:
-        """``try_send`` sends a message, or returns False if the client's connection is closed or full."""
+    def __init__(self, replica: Replica, outbox: Outbox) -> None:
         #: Output that no client will show. The role takes it.
         self.for_console: deque[bytes] = deque()
         self._replica = replica
-        self._try_send = try_send
+        self._outbox = outbox
         #: The client that has last renewed each session's lease with this replica.
         self._clients: dict[int, Member] = {}
         #: The output that waits for a session's next renewal, and its size.
@@ -54,7 +53,7 @@ class OutputRelay:
 
     def _send(self, session: int, output: bytes) -> None:
         client = self._clients.get(session)
-        if client is not None and session not in self._held and self._try_send(client, ShowOutput(output)):
+        if client is not None and session not in self._held and self._outbox.try_send(client, ShowOutput(output)):
             return
         if session and self._held_bytes < _HELD_BYTES:
             self._held.setdefault(session, []).append(output)

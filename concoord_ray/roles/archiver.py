@@ -29,7 +29,7 @@ from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.replication.service import Service
+from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
 from concoord_ray.roles.messenger import Messenger
@@ -82,7 +82,7 @@ def _delete_released_data(boot: Boot) -> None:
 class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
-    def __init__(self, messenger: Messenger, service: Service, process: ProcessInfo) -> None:
+    def __init__(self, messenger: Messenger, service: ReplicaCore, process: ProcessInfo) -> None:
         boot = messenger.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
@@ -125,7 +125,7 @@ class Archiver:
                 self._begin(_LOG, self._look())
             elif _LOG not in self._tasks and writer.is_manifest_due(replica, now_s):
                 members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
-                clocks = time.time_ns(), self._service.now_ns(time.monotonic())
+                clocks = time.time_ns(), self._service.clock.now_ns(time.monotonic())
                 self._begin(_LOG, self._append(writer.last, *writer.next_manifest(replica, members, now_s, *clocks)))
             writer.begin_snapshot(replica, now_s)
             if _CHECK not in self._tasks and writer.last and not replica.is_ending and writer.is_check_due(now_s):
@@ -204,7 +204,7 @@ class Archiver:
         self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
         writer.found(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
         if not self._service.state.trials.failure:  # There is no release without a snapshot.
-            self._service.progress_at_s = writer.progress_at_s
+            self._service.announcer.progress_at_s = writer.progress_at_s
         if written is not None and writer.may_end(self._service.replica, now_s):
             self._service.end(now_s)
         if writer.is_over:
@@ -276,7 +276,7 @@ class Archiver:
         if not writer.is_behind(replica):
             self._complete_at_s = now_s
         elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:
-            self._complete_at_s = now_s - self._service.age_s(since_ns, now_s)
+            self._complete_at_s = now_s - self._service.clock.age_s(since_ns, now_s)
         snapshot = None if writer.last is None else writer.last.snapshot
         activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)
         self.report = ArchiveReport(

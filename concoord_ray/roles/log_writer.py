@@ -14,7 +14,7 @@ from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.roles.member_directory import Boot
 
 logger = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""Run a replica as a process: step ``replication.service`` (consensus and clients), and execute what is decided.
+"""Run a replica as a process: step ``replication.replica_core`` (consensus and clients), and execute what is decided.
 
 The path of a command: ``receive`` gets a client's frame, and the service queues its entry. If no slot is in flight it
 is proposed at once; otherwise ``_flush``, at the end of the loop's turn, proposes all queued entries in batches, one
@@ -34,8 +34,10 @@ from concoord_ray.protocol.commands import NOOP, FaultKind, FaultRecord, Reading
 from concoord_ray.protocol.executor_results import Applied, Differences, Sizes, Usage
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.service import Service
-from concoord_ray.replication.snapshot_transfer import SNAPSHOT_RETRY_S, Snapshot, StateMessage
+from concoord_ray.replication.replica_core import ReplicaCore
+from concoord_ray.replication.snapshot_transfer import Snapshot
+from concoord_ray.replication.state_replacement import StateMessage
+from concoord_ray.replication.trial_snapshots import SNAPSHOT_RETRY_S
 from concoord_ray.roles.archiver import Archiver, send_to_successor
 from concoord_ray.roles.busy_directories import restart_when_unlocked
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
@@ -77,7 +79,7 @@ class ReplicaRole(MessageHandler):
         self._peer_sender = PeerSender(self.messenger.peers, boot.config.retransmit_interval_s)
         self._replies = Replies(self.messenger.peers, boot.config.max_queued_commands, self._crowded, self._has_room)
         self._anti_entropy = AntiEntropy(boot.config)
-        self._service: Service | None = None
+        self._service: ReplicaCore | None = None
         self._supervisor: Supervisor | None = None
         self._archiver: Archiver | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -193,7 +195,7 @@ class ReplicaRole(MessageHandler):
         self._is_ending = True
         if self._service is None:
             return 0
-        self._service.is_stopping = True
+        self._service.batcher.is_stopping = True
         return self._service.applied_slot
 
     async def save(self, slot: int) -> None:
@@ -221,7 +223,7 @@ class ReplicaRole(MessageHandler):
         """Hand the leadership to the replica with this index. Return whether that was possible now."""
         self.messenger.fail_stop.step(self._wake)
         if self._service is not None:
-            self._service.log_digests(time.monotonic())
+            self._service.batcher.propose_digests(time.monotonic())
         is_done = self._service is not None and self._service.replica.hand_over(index, time.monotonic())
         self.messenger.fail_stop.step(self.tick, time.monotonic())  # This tells the clients.
         return is_done
@@ -251,7 +253,9 @@ class ReplicaRole(MessageHandler):
         now_s = time.monotonic()
         rng = random.Random(self.messenger.me.incarnation)
         replica = Replica(self.messenger.me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self._service = Service(replica, self._anti_entropy, config, now_s, os.urandom, self.messenger.boot.generation)
+        self._service = ReplicaCore(
+            replica, self._anti_entropy, config, now_s, os.urandom, self.messenger.boot.generation
+        )
         if config.archive:
             self._archiver = Archiver(self.messenger, self._service, self._process)
         start = saved if saved is not None else self._seed
@@ -285,8 +289,8 @@ class ReplicaRole(MessageHandler):
                     service.receive_client(source, message, now_s)
             else:
                 logger.warning("%s: %s is not a message for a replica", self.messenger.me, type(message).__name__)
-        if service.flushes_at_once():
-            service.flush(time.monotonic(), time.time_ns())
+        if service.batcher.should_flush_at_once():
+            service.batcher.flush(time.monotonic(), time.time_ns())
         self._perform()
 
     def _ask_for_patience(self, client: Member, messages: list[WireMessage]) -> None:
@@ -345,18 +349,18 @@ class ReplicaRole(MessageHandler):
         if not self._is_displaced:
             service.stopped_at(supervisor.fault, now_s)
             service.stall.slot = supervisor.stuck_slot
-            service.held_up(supervisor.slow_log.in_the_way, now_s)
+            service.announcer.tell_slow_method(supervisor.slow_log.in_the_way, now_s)
             service.tick(now_s)
             # Both clocks are read at one moment, or a slow tick would look like a jump of the wall clock.
-            service.propose_upkeep(time.monotonic(), time.time_ns())
-            service.flush(time.monotonic(), time.time_ns())
+            service.batcher.propose_upkeep(time.monotonic(), time.time_ns())
+            service.batcher.flush(time.monotonic(), time.time_ns())
             self._monitor.check_clock(service, time.monotonic(), time.time_ns())
             self._perform()
             self._wake_for_alarm(service)
         if self._archiver is not None:
             self._archiver.tick(now_s)
         self._snapshot_store.tick(now_s)
-        self._snapshot_store.schedule.measured(supervisor.used_bytes, service.applied_slot, is_at_rest=was_resting)
+        self._snapshot_store.schedule.record_memory(supervisor.used_bytes, service.applied_slot, is_at_rest=was_resting)
         self._take_snapshot()
         self._rest(service, supervisor, now_s)
 
@@ -364,7 +368,7 @@ class ReplicaRole(MessageHandler):
         supervisor.leads = replica.is_leader and replica.learner.next_slot >= replica.leader.adopted_below
         supervisor.is_at_end = replica.view.is_last and not (self._held or replica.outputs.decisions)
 
-    def _rest(self, service: Service, supervisor: Supervisor, now_s: float) -> None:
+    def _rest(self, service: ReplicaCore, supervisor: Supervisor, now_s: float) -> None:
         """Skip the ticks at which nothing would be due. Waking up is most of what an idle replica costs."""
         may_rest = now_s >= self._awake_until_s and supervisor.is_idle and service.is_at_rest(now_s)
         self._is_resting = may_rest and not self._is_displaced
@@ -413,10 +417,10 @@ class ReplicaRole(MessageHandler):
             clock_jumps=self._monitor.clock_jumps,
             lagging=service.replica.lagging,
             decided_slot=service.replica.read_barrier,
-            last_token=service.last_token,
+            last_token=service.batcher.last_token,
             slow_link=service.replica.slow_link,
             sizes=Sizes() if self._supervisor is None else self._supervisor.sizes,
-            limits=report.limits | service.limits | usage.at(service.now_ns(time.monotonic())),
+            limits=report.limits | service.limits | usage.at(service.clock.now_ns(time.monotonic())),
             callers=service.callers,
         )
 
@@ -437,7 +441,7 @@ class ReplicaRole(MessageHandler):
             self._service.replica.set_members(tuple(acceptors.values()), tuple(replicas.values()))
             self._displace(self._service, listed)
 
-    def _displace(self, service: Service, listed: Member) -> None:
+    def _displace(self, service: ReplicaCore, listed: Member) -> None:
         """Become passive while the directory names another process at this index; become active again when it does not.
 
         ``listed`` is the replica that the directory names. A passive replica gives up leadership and does not tick.
@@ -472,20 +476,20 @@ class ReplicaRole(MessageHandler):
             self._replace_state(service, supervisor, service.state.install)
         if self._held or replica.learner.next_slot < replica.leader.adopted_below:
             decisions = self._hold(decisions, replica)
-        if decisions or service.readings.ready:
-            reads = service.readings.ready
-            service.readings.ready = []
+        if decisions or service.reads.ready:
+            reads = service.reads.ready
+            service.reads.ready = []
             supervisor.execute(decisions, reads)
             self._snapshot_store.logged(decisions)
         if self._anti_entropy.copies.released:
             service.answer_released()
-        if service.to_clients and not self._is_ending:
-            messages = service.to_clients
-            service.to_clients = []
+        if service.outbox.messages and not self._is_ending:
+            messages = service.outbox.messages
+            service.outbox.messages = []
             self._monitor.sent(messages)
             self._replies.send(messages if len(messages) == 1 else in_bursts(messages, self._config))
             self._coalescer.flush()
-        if not self._flush_is_due and service.wants_flush():
+        if not self._flush_is_due and service.batcher.wants_flush():
             self._flush_is_due = True
             asyncio.get_running_loop().call_soon(self._coalescer.run, self.messenger.fail_stop.step, self._flush)
         if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
@@ -504,7 +508,7 @@ class ReplicaRole(MessageHandler):
         self._held = []
         return held
 
-    def _replace_state(self, service: Service, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
+    def _replace_state(self, service: ReplicaCore, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
         """Restore a snapshot. If it is another replica's, write one soon, since the disk may have a wrong state."""
         supervisor.restore(snapshot)
         service.state.install = None
@@ -544,10 +548,10 @@ class ReplicaRole(MessageHandler):
         self._flush_is_due = False
         if self._service is None:
             return
-        self._service.flush(time.monotonic(), time.time_ns())
+        self._service.batcher.flush(time.monotonic(), time.time_ns())
         self._perform()
 
-    def _wake_for_alarm(self, service: Service) -> None:
+    def _wake_for_alarm(self, service: ReplicaCore) -> None:
         """Set a timer for an alarm that is due before the next tick. Late alarms lower a rate limiter's rate."""
         if self._is_alarm_next and self._alarm is None:
             in_s = service.next_deadline_in_s(time.monotonic())
@@ -555,7 +559,7 @@ class ReplicaRole(MessageHandler):
                 step = self.messenger.fail_stop.step
                 self._alarm = asyncio.get_running_loop().call_later(max(in_s, _LEAST_WAIT_S), step, self._ring, service)
 
-    def _ring(self, service: Service) -> None:
+    def _ring(self, service: ReplicaCore) -> None:
         self._alarm = None
         if self._supervisor is not None:
             self._flush()
@@ -578,14 +582,14 @@ class ReplicaRole(MessageHandler):
 
     def _crowded(self, client: Member) -> None:
         if self._service is not None:
-            self._service.crowded(client)
+            self._service.pause_reads(client)
 
     def _has_room(self, client: Member) -> None:
         if self._service is not None:
-            self._service.has_room(client)
+            self._service.resume_reads(client)
             self._perform()
 
-    def _needs_snapshot(self, service: Service) -> bool:
+    def _needs_snapshot(self, service: ReplicaCore) -> bool:
         if time.monotonic() < self._snapshot_not_before_s or service.state.is_wrong:
             return False
         if self._archiver is not None and self._archiver.wants_snapshot(service.applied_slot):
@@ -625,7 +629,7 @@ class ReplicaRole(MessageHandler):
             if self._archiver is not None:
                 self._archiver.offer(taken)
             self._monitor.snapshot_bytes = len(taken.data)
-            self._service.state.made(taken, time.monotonic())
+            self._service.state.offer_snapshot(taken, time.monotonic())
             if not self._is_trial:
                 self._snapshot_store.keep(taken, self._service.replica.learner, self._perform)
         self._perform()
@@ -639,7 +643,7 @@ class ReplicaRole(MessageHandler):
         if failure != service.state.trials.failure:
             logger.warning("%s: %s", self.messenger.me, failure)
         self._snapshot_not_before_s = now_s + SNAPSHOT_RETRY_S
-        service.state.failed(failure, faults, now_s)
+        service.state.snapshot_failed(failure, faults, now_s)
         if faults and faults[0].kind is not FaultKind.CACHE:
             self._snapshot_store.preserve()
 

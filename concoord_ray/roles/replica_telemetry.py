@@ -17,7 +17,8 @@ from concoord_ray.protocol.clocks import SKEW_NS, jump_text
 from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
 from concoord_ray.protocol.decoding import decode_batch, decode_command
 from concoord_ray.protocol.executor_results import Applied, Expiry
-from concoord_ray.replication.service import Service, ToClient
+from concoord_ray.replication.replica_core import ReplicaCore
+from concoord_ray.replication.reply_routes import ToClient
 from concoord_ray.roles import metric_definitions as metrics
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.memory_monitor import MemoryUse
@@ -93,8 +94,8 @@ class ReplicaMonitor:
             elif type(message) is Busy:
                 self._meter.counts[metrics.REFUSALS, "Busy"] += 1
 
-    def executed(self, service: Service, applied: Applied, now_s: float) -> None:
-        """Record the metrics and events of executed slots. Call this before ``Service.executed``."""
+    def executed(self, service: ReplicaCore, applied: Applied, now_s: float) -> None:
+        """Record the metrics and events of executed slots. Call this before ``ReplicaCore.executed``."""
         if logger.isEnabledFor(logging.DEBUG):
             _log_slots(service.replica, service.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
@@ -110,7 +111,7 @@ class ReplicaMonitor:
             return
         observed = self._meter.observed
         if is_stamped:
-            observed[metrics.COMMIT_DURATION].append(service.age_s(applied.time_ns, now_s))
+            observed[metrics.COMMIT_DURATION].append(service.clock.age_s(applied.time_ns, now_s))
         if applied.waited_s:
             observed[metrics.WAIT_DURATION].extend(applied.waited_s)
         if applied.held_s:
@@ -120,7 +121,7 @@ class ReplicaMonitor:
         if applied.timer_errors:
             self._timers_raised(applied)
 
-    def check_clock(self, service: Service, now_s: float, wall_ns: int) -> None:
+    def check_clock(self, service: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
 
         The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
@@ -131,7 +132,7 @@ class ReplicaMonitor:
         if not replica.is_leader or service.applied_slot < replica.leader.adopted_below:
             self._has_kept_time |= replica.election.leader not in (None, replica.me)
             return
-        offset_ns = wall_ns - service.now_ns(now_s)
+        offset_ns = wall_ns - service.clock.now_ns(now_s)
         jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
         if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
             text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
@@ -165,7 +166,7 @@ class ReplicaMonitor:
                     log_event(EventKind.QUARANTINE, self._boot.name, str(each))
         self._quarantined = quarantined
 
-    def measure(self, service: Service | None, memory: MemoryUse | None) -> Meter:
+    def measure(self, service: ReplicaCore | None, memory: MemoryUse | None) -> Meter:
         """Update the meter and return it. ``service`` is None until the replica knows its first view."""
         meter = self._meter
         if service is None:
@@ -181,7 +182,7 @@ class ReplicaMonitor:
             metrics.LOG_SIZE: replica.learner.log_bytes,
             metrics.LOG_LIMIT: self._boot.config.max_log_bytes,
             metrics.SNAPSHOT_SIZE: self.snapshot_bytes,
-            metrics.SESSIONS: service.n_sessions,
+            metrics.SESSIONS: len(service.leases),
             metrics.WAITERS: self._waiters,
             metrics.QUARANTINED: len(self._quarantined),
         }

@@ -9,7 +9,7 @@ from functools import partial
 from concoord_ray.net.peers import Peers
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.client_messages import ServiceMessage
-from concoord_ray.replication.service import ToClient
+from concoord_ray.replication.reply_routes import ToClient
 from concoord_ray.roles.wire import URGENT, encode
 
 
@@ -19,7 +19,7 @@ class Replies:
     If a client's connection is full, the replies to that client are queued here, and no other client waits. ``crowded``
     is called when such a queue begins, and ``has_room`` when it is empty again. Each queue is bounded: the executor
     limits a session's unacknowledged replies to commands, and the client's reads are not executed while it has a queue
-    (``replication.service.Readings``). When a client's connection closes, its queue is dropped, and the client sends
+    (``replication.reads``). When a client's connection closes, its queue is dropped, and the client sends
     its calls again over a new connection.
     """
 

@@ -17,7 +17,8 @@ from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.snapshots import header
-from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSchedule
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.fail_stop import FailStop
 from concoord_ray.roles.log_writer import StoredLog
 from concoord_ray.roles.member_directory import Boot, ProcessInfo
@@ -34,7 +35,7 @@ class SnapshotStore:
     The methods run on the loop, which never waits for the disk.
 
     A restarted replica begins from the newest snapshot, and the log below it may be dropped.
-    ``replication.snapshot_transfer.SnapshotSchedule`` decides when one is due; this class writes it.
+    ``replication.snapshot_schedule.SnapshotSchedule`` decides when one is due; this class writes it.
 
     Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
     ends if a write fails, because the disk is full for example. Without ``storage=`` calls go on if the disk is full or
@@ -85,7 +86,7 @@ class SnapshotStore:
     def logged(self, decisions: Sequence[Decided]) -> None:
         """Count decided slots towards the next snapshot, and queue them for the log files. Pass them in order."""
         for decided in decisions:
-            self.schedule.logged(1, len(decided.value))
+            self.schedule.record_growth(1, len(decided.value))
         if self._log is not None:
             self._log.add(decisions)
 
@@ -108,7 +109,7 @@ class SnapshotStore:
 
     def tick(self, now_s: float) -> None:
         """Write the log files, and check now and then whether a snapshot has to be written again."""
-        self.schedule.aged(now_s - self._ticked_at_s)
+        self.schedule.add_age(now_s - self._ticked_at_s)
         self._ticked_at_s = now_s
         if self._log is not None and self._log.is_due(now_s):
             self._begin(self._log.write(now_s))
@@ -139,7 +140,7 @@ class SnapshotStore:
         if found is None:
             return None
         slot, data = found
-        self.schedule.found(slot, len(data))
+        self.schedule.record_durable(slot, len(data))
         return data
 
     async def begin_with(self, snapshot: bytes) -> None:
@@ -151,7 +152,7 @@ class SnapshotStore:
 
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
-        if self._can_write() and self.schedule.begin(snapshot.slot, learner):
+        if self._can_write() and self.schedule.begin_write(snapshot.slot, learner):
             self._begin(self._write(snapshot, kept))
 
     def preserve(self) -> None:
@@ -184,9 +185,9 @@ class SnapshotStore:
         async with self._disk_lock:
             is_written = await asyncio.to_thread(self._write_file, snapshot)
         if is_written:
-            self.schedule.written(snapshot.slot, len(snapshot.data))
+            self.schedule.finish_write(snapshot.slot, len(snapshot.data))
         else:
-            self.schedule.failed()
+            self.schedule.abandon_write()
         self._fail_stop.step(kept)
 
     def _write_file(self, snapshot: Snapshot) -> bool:

@@ -342,7 +342,7 @@ def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(
     reader.call(calling(counter, "getvalue"), readonly=True)  # This opens its session.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("concoord_ray.replication.uncommitted_copies.Copies.take_pieces", lambda *_: ())
-        patch.setattr("concoord_ray.replication.service.Service._may_log_copy", lambda _: False)
+        patch.setattr("concoord_ray.replication.batching.Batcher._may_propose_copy", lambda _: False)
         # Once a second a leader forks a standby, and for that all calls wait until its copies are committed.
         patch.setattr("concoord_ray.roles.supervisor.Supervisor._has_to_fork", lambda _: False)
         taken = here.client.submit(calling(pids, "take"))
@@ -422,7 +422,7 @@ def test_an_orderly_stop_leaves_no_difference_unrepaired(tmp_path: Path) -> None
 def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_one_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("concoord_ray.replication.snapshot_transfer.SnapshotSchedule.is_due", lambda *_: False)
+    monkeypatch.setattr("concoord_ray.replication.snapshot_schedule.SnapshotSchedule.is_due", lambda *_: False)
     with members(**QUICK) as here, others_unharmed(here):
         telling, storing, family = create(here), create(here, name="storing"), create(here, name="all", is_family=True)
         call(here, telling, "tell")

@@ -16,7 +16,8 @@ from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDige
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.replication.anti_entropy import _DIGEST_BYTES, AntiEntropy
-from concoord_ray.replication.snapshot_transfer import Snapshot, StateKeeping
+from concoord_ray.replication.snapshot_transfer import Snapshot
+from concoord_ray.replication.state_replacement import StateReplacement
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
 
@@ -112,7 +113,7 @@ def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_i
     batches = [decode_batch(each.value) for each in service.replica.learner.page(first, 1 << 20)]
     assert [list(each.digests) for each in batches] == [replied[1:3], replied[3:4], replied[4:], []]
     service.receive_client(client.me, Request(entry_of(client, 8)), now_s)
-    assert (service.replica.view.is_last, service.to_clients) == (True, [(client.me, NotLeader(None, True))])
+    assert (service.replica.view.is_last, service.outbox.messages) == (True, [(client.me, NotLeader(None, True))])
     service.anti_entropy.digests.unchecked[first] = replied[0]
     assert service.checked_slot == service.applied_slot, "no leader is left to wait for"
 
@@ -206,7 +207,7 @@ def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: py
         client.call(careless, "add")
         cluster.run(0.1)
     assert service.checked_slot < (slot := service.applied_slot)
-    service.is_stopping = True
+    service.batcher.is_stopping = True
     cluster.run(0.1)
     assert service.checked_slot >= slot
 
@@ -220,14 +221,14 @@ def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
     """Not even one that it made before the fault record."""
     one = follower(0)
     one.learner.jump(50)
-    state = StateKeeping(one, CONFIG)
+    state = StateReplacement(one, CONFIG)
     pull = SnapshotPull(10, -1, 0)
     state.receive(replica(2), pull, 0.0)
-    state.made(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.1)
+    state.offer_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.1)
     assert any(isinstance(message, SnapshotChunk) and message.data for _, message in sent(one.outputs))
-    state.obeyed(LATE, 40, is_late=True, now_s=0.2)
+    state.obey(LATE, 40, is_late=True, now_s=0.2)
     state.receive(replica(2), pull, 0.3)
-    state.made(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the fault record.
+    state.offer_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the fault record.
     ((_, answer),) = sent(one.outputs)
     assert isinstance(answer, SnapshotChunk)
     assert (answer.slot, answer.data) == (10, b""), "another is to be asked"
@@ -240,8 +241,8 @@ def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
 def test_a_candidate_that_is_out_of_step_gives_up_and_asks_for_a_snapshot_with_the_fault_record() -> None:
     one = follower(0)
     one._scout(0.0)
-    state = StateKeeping(one, CONFIG)
-    state.obeyed(LATE, 40, is_late=True, now_s=0.2)
+    state = StateReplacement(one, CONFIG)
+    state.obey(LATE, 40, is_late=True, now_s=0.2)
     assert not one.leader.is_scouting
     state.tick(0.3)
     assert [message.above for _, message in sent(one.outputs) if isinstance(message, SnapshotPull)] == [39]
@@ -252,10 +253,10 @@ def test_a_leader_that_is_out_of_step_sends_no_results() -> None:
     service = cluster.leader.service
     service.receive_client(client.me, Read(entry_of(client, 7, b"read")), cluster.now_s)
     service.receive_client(client.me, Request(entry_of(client, 8, b"call")), cluster.now_s)
-    service.to_clients.clear()
+    service.outbox.messages.clear()
     read, called = (Reply(entry_of(client, 0).session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
     service.executed(Applied(service.applied_slot, fault_records=LATE, is_late=True, replies=[called]), cluster.now_s)
     service.answer(read)
-    assert not any(isinstance(message, Reply) for _, message in service.to_clients)
-    assert service.readings.ready == []
-    assert any(isinstance(message, NotLeader) for _, message in service.to_clients)
+    assert not any(isinstance(message, Reply) for _, message in service.outbox.messages)
+    assert service.reads.ready == []
+    assert any(isinstance(message, NotLeader) for _, message in service.outbox.messages)

@@ -66,7 +66,7 @@ def test_a_leader_stays_while_all_replicas_are_stuck() -> None:
 def test_clients_learn_which_method_is_in_the_way_until_another_replica_leads() -> None:
     cluster = Cluster()
     early = cluster.client()
-    cluster.leader.service.held_up("Model.predict", cluster.now_s)
+    cluster.leader.service.announcer.tell_slow_method("Model.predict", cluster.now_s)
     late = cluster.client()
     assert early.requests.in_the_way == late.requests.in_the_way == "Model.predict"
     cluster.kill(cluster.leader.me.index)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Progress
 from concoord_ray.protocol.commands import OUTSIDE_LOG, Batch, FaultKind, FaultRecord, SlotDigests, encode_message
-from concoord_ray.replication.snapshot_transfer import StateKeeping
+from concoord_ray.replication.state_replacement import StateReplacement
 from tests.paxos.pieces import CONFIG, replica
 from tests.paxos.test_replica import decide, leader
 
@@ -40,7 +40,7 @@ def test_a_fault_is_proposed_once_after_its_wait(
     for fields in ({}, {}, later):
         decide(one, encode_message(Batch(0, 0, (), **fields)))
     one.leader.adopted_below, one.truncation.applied_slot = adopted_below, 1
-    state = StateKeeping(one, CONFIG)
+    state = StateReplacement(one, CONFIG)
     state.tick(0.125)  # It has led for nearly an election timeout.
     state.fault_records.stopped_at(found, 1.0)
     due = [(tick / 8, each) for tick in range(16) for each in state.fault_records.take_due(1 + tick / 8)]
@@ -49,7 +49,7 @@ def test_a_fault_is_proposed_once_after_its_wait(
 
 def test_a_leader_with_a_fault_steps_down_only_for_a_sound_replica_that_has_passed_it() -> None:
     one, leads = leader(), []
-    state = StateKeeping(one, CONFIG)
+    state = StateReplacement(one, CONFIG)
     state.fault_records.stopped_at(FAULT, 0.0)
     for index, applied_slot, is_wrong in ((1, 1, False), (1, 2, True), (101, 2, False), (1, 2, False)):
         one.truncation.progressed(replica(index), Progress(0, applied_slot, 0, is_wrong), 0.0)
@@ -64,7 +64,7 @@ def test_a_leaders_own_differences_are_due_together_once_it_has_executed_all_slo
     for _ in range(3):
         decide(one, encode_message(Batch(0, 0, ())))
     one.leader.adopted_below, one.truncation.applied_slot = 3, 2
-    state = StateKeeping(one, CONFIG)
+    state = StateReplacement(one, CONFIG)
     state.tick(0.0)
     states = tuple(replace(FAULT, objects=(each,), kind=FaultKind.STATE) for each in (1, 2, 3))
     replies = tuple(replace(each, kind=FaultKind.REPLY) for each in states[:2] * contradicts)

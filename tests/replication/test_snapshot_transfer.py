@@ -15,17 +15,11 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import FaultRecord
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
-from concoord_ray.replication import snapshot_transfer
-from concoord_ray.replication.snapshot_transfer import (
-    KEEP_S,
-    Snapshot,
-    SnapshotSchedule,
-    SnapshotSink,
-    SnapshotSource,
-    StateKeeping,
-    Trials,
-    of_no_use,
-)
+from concoord_ray.replication import snapshot_transfer, trial_snapshots
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.replication.snapshot_transfer import KEEP_S, Snapshot, SnapshotSink, SnapshotSource, make_refusal
+from concoord_ray.replication.state_replacement import StateReplacement
+from concoord_ray.replication.trial_snapshots import Trials
 from tests.paxos.pieces import NOOP, ballot, replica, sent, view
 
 CONFIG = Config()
@@ -40,8 +34,8 @@ def many_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def source(snapshot: Snapshot = WHOLE) -> SnapshotSource:
     made = SnapshotSource()
-    made.pull(ME, SnapshotPull(0, -1, 0), 0, snapshot.slot, 0.0)
-    made.made(snapshot, 0.0)
+    made.answer(ME, SnapshotPull(0, -1, 0), 0, snapshot.slot, 0.0)
+    made.offer(snapshot, 0.0)
     return made
 
 
@@ -54,7 +48,7 @@ def transferred(sink: SnapshotSink, sources: dict[int, SnapshotSource], loss: fl
         asking = sink.tick(0, tuple(replica(index) for index in sources), now_s)
         while asking:
             (to, pull), *asking = asking
-            answer = sources[to.index].pull(ME, pull, 0, 50, now_s) if rng.random() >= loss else None
+            answer = sources[to.index].answer(ME, pull, 0, 50, now_s) if rng.random() >= loss else None
             if isinstance(answer, SnapshotChunk) and rng.random() >= loss:
                 whole, asking = sink.receive(to, answer, 0, now_s)
                 if whole is not None:
@@ -69,20 +63,20 @@ def test_a_snapshot_arrives_whole_even_if_the_first_source_never_sends_one(loss:
 
 def test_a_snapshot_is_taken_on_request_and_dropped_without_requests() -> None:
     one = SnapshotSource()
-    assert one.pull(ME, SnapshotPull(3, -1, 0), 0, 50, 0.0) == SnapshotComing(3)
+    assert one.answer(ME, SnapshotPull(3, -1, 0), 0, 50, 0.0) == SnapshotComing(3)
     wanted = [one.is_wanted]
-    assert one.made(WHOLE, 1.0) == [(ME, SnapshotChunk(50, 1, 0, 95, bytes(range(10))))]
+    assert one.offer(WHOLE, 1.0) == [(ME, SnapshotChunk(50, 1, 0, 95, bytes(range(10))))]
     wanted.append(one.is_wanted)
     assert wanted == [True, False]
-    assert one.pull(OTHER, SnapshotPull(3, 1, 90), 0, 60, 2.0) == SnapshotChunk(50, 1, 90, 95, bytes(range(90, 95)))
+    assert one.answer(OTHER, SnapshotPull(3, 1, 90), 0, 60, 2.0) == SnapshotChunk(50, 1, 90, 95, bytes(range(90, 95)))
     one.tick(2.0 + KEEP_S + 0.1)
-    assert one.pull(OTHER, SnapshotPull(3, 1, 90), 0, 60, 20.0) == SnapshotComing(3)
+    assert one.answer(OTHER, SnapshotPull(3, 1, 90), 0, 60, 20.0) == SnapshotComing(3)
     assert one.is_wanted
 
 
 @pytest.mark.parametrize(("above", "first_slot", "is_sent"), [(49, 50, True), (50, 0, False), (3, 51, False)])
 def test_a_held_snapshot_must_help_and_reach_the_log(above: int, first_slot: int, is_sent: bool) -> None:
-    assert isinstance(source().pull(ME, SnapshotPull(above, -1, 0), first_slot, 80, 1.0), SnapshotChunk) == is_sent
+    assert isinstance(source().answer(ME, SnapshotPull(above, -1, 0), first_slot, 80, 1.0), SnapshotChunk) == is_sent
 
 
 def test_another_source_is_asked_if_the_first_has_no_newer_state() -> None:
@@ -90,7 +84,7 @@ def test_another_source_is_asked_if_the_first_has_no_newer_state() -> None:
     sink = SnapshotSink(CONFIG)
     ((to, pull),) = sink.tick(7, (ONE, OTHER), 0.0)
     assert to == ONE
-    answer = SnapshotSource().pull(ME, pull, 0, 7, 0.0)
+    answer = SnapshotSource().answer(ME, pull, 0, 7, 0.0)
     assert isinstance(answer, SnapshotChunk)
     assert sink.receive(ONE, answer, 7, 0.0) == (None, [])
     ((to, _),) = sink.tick(7, (ONE, OTHER), 0.02)
@@ -100,7 +94,7 @@ def test_another_source_is_asked_if_the_first_has_no_newer_state() -> None:
 def begun(sink: SnapshotSink, one: SnapshotSource) -> SnapshotPull:
     """Receive the first chunk, and return the request for the next."""
     ((to, pull),) = sink.tick(0, (ONE,), 0.0)
-    first = one.pull(ME, pull, 0, 50, 0.0)
+    first = one.answer(ME, pull, 0, 50, 0.0)
     assert isinstance(first, SnapshotChunk)
     _, ((_, following),) = sink.receive(to, first, 0, 0.0)
     return following
@@ -113,9 +107,9 @@ def test_the_transfer_restarts_if_the_source_has_taken_another_snapshot(slot: in
     pull = begun(sink, one)
     assert (pull.number, pull.offset) == (1, 10)
     later = Snapshot(slot, ChunkedBytes([b"another" * 9]))
-    one.made(later, 0.1)
-    assert one.pull(ME, pull, 0, 60, 0.1) == SnapshotComing(0)
-    ((_, chunk),) = one.made(later, 0.2)
+    one.offer(later, 0.1)
+    assert one.answer(ME, pull, 0, 60, 0.1) == SnapshotComing(0)
+    ((_, chunk),) = one.offer(later, 0.2)
     whole, asking = sink.receive(ONE, chunk, 0, 0.2)
     assert whole is None
     assert [pull.offset for _, pull in asking] == [0]
@@ -132,7 +126,7 @@ def test_chunks_are_not_requested_again_too_soon_over_a_slow_network() -> None:
     """Otherwise copies fill a connection on which a chunk takes longer than the pause between requests."""
     sink, one = SnapshotSink(CONFIG), source()
     pull = begun(sink, one)
-    chunk = one.pull(ME, pull, 0, 50, 0.0)
+    chunk = one.answer(ME, pull, 0, 50, 0.0)
     assert isinstance(chunk, SnapshotChunk)
     assert len(asked_at(sink, 1.0)) <= 2
     sink.receive(ONE, chunk, 0, 1.0)  # It took a second.
@@ -191,9 +185,9 @@ def is_due(**given: int) -> bool:
     one.learner.jump(given.get("log_from", 0))
     for index in range(1, 3 - given.get("absent", 0)):
         one.truncation.progressed(replica(index), Progress(1, 10, 0), 0.0)
-    schedule.found(5, given.get("last_bytes", 1))
-    schedule.logged(given.get("slots", 0), given.get("log_bytes", 0))
-    schedule.aged(given.get("age_s", 0))
+    schedule.record_durable(5, given.get("last_bytes", 1))
+    schedule.record_growth(given.get("slots", 0), given.get("log_bytes", 0))
+    schedule.add_age(given.get("age_s", 0))
     schedule.want(given.get("wanted", 0))
     schedule.is_missing = "missing" in given
     return schedule.is_due(one)
@@ -233,9 +227,9 @@ def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
     for slot in range(20):
         one.learner.learn(slot, bytes(400), is_final=True)
     one.learner.ready()
-    schedule.logged(20, 8000)
-    assert schedule.begin(2, one.learner)
-    schedule.written(2, 100_000)
+    schedule.record_growth(20, 8000)
+    assert schedule.begin_write(2, one.learner)
+    schedule.finish_write(2, 100_000)
     assert schedule.is_due(one)
 
 
@@ -244,29 +238,29 @@ def test_the_snapshots_of_a_slowly_changing_state_take_less_than_100_mb_a_day() 
     one = follower()
     for second in range(1, 86400):
         one.truncation.applied_slot = 2 * second
-        schedule.logged(2, 200)
-        schedule.aged(1.0)
-        if schedule.is_due(one) and schedule.begin(2 * second, EMPTY):
-            schedule.written(2 * second, 2_000_000)
+        schedule.record_growth(2, 200)
+        schedule.add_age(1.0)
+        if schedule.is_due(one) and schedule.begin_write(2 * second, EMPTY):
+            schedule.finish_write(2 * second, 2_000_000)
             count += 1
     assert 25 < count < 50
 
 
 def test_snapshots_are_written_one_at_a_time_and_only_for_newer_slots() -> None:
     schedule = SnapshotSchedule(SCHEDULED)
-    schedule.logged(1, 1000)
-    assert schedule.begin(10, EMPTY)
-    assert not schedule.begin(11, EMPTY)
+    schedule.record_growth(1, 1000)
+    assert schedule.begin_write(10, EMPTY)
+    assert not schedule.begin_write(11, EMPTY)
     assert not schedule.is_due(follower(applied_slot=20))
     assert schedule.durable_slot == 0, "what is being written may be lost"
-    schedule.written(10, 300)
+    schedule.finish_write(10, 300)
     assert schedule.durable_slot == 10
-    assert not schedule.begin(10, EMPTY)
+    assert not schedule.begin_write(10, EMPTY)
     assert not schedule.is_due(follower(applied_slot=20)), "the log has not grown since"
     for _ in range(2):
         schedule.is_missing = True
-        assert schedule.begin(10, EMPTY)
-        schedule.failed()
+        assert schedule.begin_write(10, EMPTY)
+        schedule.abandon_write()
     assert not schedule.is_due(follower())
 
 
@@ -280,18 +274,18 @@ def next_trial_s(trials: Trials) -> float:
 @pytest.mark.parametrize(("size_bytes", "pause_s"), [(1, 1.0), (1 << 20, 2.0), (4 << 20, 8.0)])
 def test_a_larger_state_is_tried_more_rarely(size_bytes: int, pause_s: float) -> None:
     trials = Trials()
-    trials.made(Snapshot(5, ChunkedBytes([bytes(size_bytes)])), 0.0)
+    trials.succeeded(Snapshot(5, ChunkedBytes([bytes(size_bytes)])), 0.0)
     assert next_trial_s(trials) == pause_s
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
 def test_a_fault_record_ends_the_pause_after_a_trial_only_if_that_has_failed(has_failed: bool) -> None:
-    state = StateKeeping(follower(), CONFIG)
-    state.made(Snapshot(5, WHOLE.data), 0.0)
+    state = StateReplacement(follower(), CONFIG)
+    state.offer_snapshot(Snapshot(5, WHOLE.data), 0.0)
     if has_failed:
-        state.failed("a generator", (), 0.0)
-    assert next_trial_s(state.trials) == (snapshot_transfer.SNAPSHOT_RETRY_S if has_failed else 1.0)
-    state.obeyed((), 10, is_late=False, now_s=0.0)
+        state.snapshot_failed("a generator", (), 0.0)
+    assert next_trial_s(state.trials) == (trial_snapshots.SNAPSHOT_RETRY_S if has_failed else 1.0)
+    state.obey((), 10, is_late=False, now_s=0.0)
     assert next_trial_s(state.trials) == (0.0 if has_failed else 1.0)
 
 
@@ -305,8 +299,8 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
 ) -> None:
     one = follower(0)
     one.set_members((), (ONE,))
-    state = StateKeeping(one, CONFIG)
-    state.made(Snapshot(0, ChunkedBytes([bytes(MB)] * state_mb)), 0.0)
+    state = StateReplacement(one, CONFIG)
+    state.offer_snapshot(Snapshot(0, ChunkedBytes([bytes(MB)] * state_mb)), 0.0)
     for slot in range(100):
         one.learner.learn(slot, NOOP, is_final=True)
         one.truncation.applied_slot = int(speed * slot)
@@ -328,7 +322,7 @@ class Following:
 
     def __init__(self) -> None:
         self.replica = one = follower(20)
-        self.state = StateKeeping(one, CONFIG)
+        self.state = StateReplacement(one, CONFIG)
         one.set_members((), (ONE, OTHER))
         one.election.follow(ONE, ballot(1, 1), 0.0)
         for slot in range(20):
@@ -344,7 +338,7 @@ class Following:
         if "behind" in troubles:
             self.replica.receive(ONE, Behind(1, 20), 0.0)
         if "out of step" in troubles:
-            self.state.obeyed([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
+            self.state.obey([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
         if "stopped" in troubles:
             self.state.fault_records.stopped_at(FaultRecord((1,), "it", "crashed", 14), 0.0)
         self.state.differs_at = 15 if "differs" in troubles else 0
@@ -384,14 +378,19 @@ def test_a_follower_offers_only_a_state_that_it_will_soon_have_and_says_if_it_ca
     for above in (14, 13):
         one.state.receive(OTHER, SnapshotPull(above, -1, 0), 0.0)
     assert one.state.has_work
-    one.state.failed("a generator", [fault, fault], 0.0)
-    assert one.tick(0.0) == [(OTHER, of_no_use(14)), (OTHER, SnapshotComing(13)), (OTHER, of_no_use(13)), (ONE, fault)]
+    one.state.snapshot_failed("a generator", [fault, fault], 0.0)
+    assert one.tick(0.0) == [
+        (OTHER, make_refusal(14)),
+        (OTHER, SnapshotComing(13)),
+        (OTHER, make_refusal(13)),
+        (ONE, fault),
+    ]
 
 
 def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
     one = follower()
-    state, patience_s = StateKeeping(one, CONFIG), 3 * CONFIG.election_timeout_s
-    state.obeyed((), 10, is_late=True, now_s=0.0)
+    state, patience_s = StateReplacement(one, CONFIG), 3 * CONFIG.election_timeout_s
+    state.obey((), 10, is_late=True, now_s=0.0)
     barred = []
     for now_s in (0.99 * patience_s, patience_s):
         state.tick(now_s)

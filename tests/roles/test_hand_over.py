@@ -98,4 +98,4 @@ def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pyte
     until(lambda: chain_writer._failed_uploads >= upload_policy._AWAITED_UPLOADS)
     progress_at_s, number = chain_writer.progress_at_s, pair.last().number
     until(lambda: pair.last().number > number + 2)
-    assert pair.old._service.progress_at_s == progress_at_s
+    assert pair.old._service.announcer.progress_at_s == progress_at_s

@@ -16,7 +16,7 @@ from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import NotLeader, Reply
 from concoord_ray.protocol.commands import NOOP, Outcome
-from concoord_ray.replication.service import Service
+from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.roles.slow_log import SlowLog
 from concoord_ray.roles.wire import decode
@@ -70,7 +70,7 @@ def replica() -> Any:
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.messenger.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
     role._service, role._supervisor, role._view = (
-        Service(core, role._anti_entropy, Config(), now_s, bytes),
+        ReplicaCore(core, role._anti_entropy, Config(), now_s, bytes),
         FakeSupervisor(),
         view,
     )
@@ -98,12 +98,12 @@ async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     peers.opened(old)
     old.has_room = False
     replies.send([(CLIENT, answer(1))])
-    assert CLIENT in service._crowded
+    assert CLIENT in service.outbox.crowded
     peers.opened(new)
     peers.closed(old)
     replies.send([(CLIENT, answer(2))])
     assert new.sent[1:] == [answer(2)]
-    assert not service._crowded
+    assert not service.outbox.crowded
 
 
 @pytest.mark.parametrize("began", ["candidacy", "phase 1", "leadership"])

@@ -35,7 +35,7 @@ class Monitored(Cluster):
             monitor.watch(node.service.replica, self.quarantined)
             monitor.executed(node.service, applied, now_s)
             original(applied, now_s)
-            monitor.sent(node.service.to_clients)
+            monitor.sent(node.service.outbox.messages)
 
         node.service.executed = executed  # type: ignore[method-assign]
         return monitor

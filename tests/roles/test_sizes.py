@@ -16,7 +16,7 @@ from concoord_ray.objects import Map
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.protocol.snapshots import header
-from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from tests.integration.waiting import until
 from tests.state_machine.log import Handle, Log, calling
 from tests.state_machine.test_families import ask, family
@@ -59,7 +59,7 @@ def test_a_large_change_of_memory_makes_a_snapshot_due(
 ) -> None:
     schedule = SnapshotSchedule(Config())
     for slot, each in enumerate(megabytes, 1):
-        schedule.measured(each * MB, slot, is_at_rest=is_at_rest)
+        schedule.record_memory(each * MB, slot, is_at_rest=is_at_rest)
     assert schedule.wanted_slot == wanted_slot
 
 

@@ -16,7 +16,7 @@ from concoord_ray.archive.timeline import ClockReading, Stretch, continued
 from concoord_ray.archive.upload_policy import ChainWriter
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.replication.service import Service
+from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.roles.member_directory import ArchiveReport
 from concoord_ray.state_machine.calls import Calls
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -76,8 +76,8 @@ def _serves_in_the_last_view(original: Any, self: Replica, view: View, now_s: fl
     self.is_ending = False
 
 
-@mutant(Service, "end", Kind.ARCHIVE, "FencedRunsStop", seeds=40)
-def _stops_alone(self: Service, now_s: float) -> None:
+@mutant(ReplicaCore, "end", Kind.ARCHIVE, "FencedRunsStop", seeds=40)
+def _stops_alone(self: ReplicaCore, now_s: float) -> None:
     """A fenced leader only steps down."""
     self.replica.election.is_barred = True
     self.replica.abdicate(now_s)

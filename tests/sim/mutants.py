@@ -29,9 +29,9 @@ from concoord_ray.paxos.log import NEVER, Learner, Truncation
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
 from concoord_ray.paxos.replica import EpochSync, Replica
-from concoord_ray.replication import snapshot_transfer
+from concoord_ray.replication import snapshot_schedule
 from concoord_ray.replication.leadership_transfer import Stall
-from concoord_ray.replication.snapshot_transfer import SnapshotSchedule
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.roles import peer_sender
 from tests.sim import cluster
 from tests.sim.cluster import Cluster
@@ -347,7 +347,7 @@ def _is_complete_at_once(self: EpochSync, view: Any, now_s: Any) -> bool:
     return True
 
 
-@mutant(SnapshotSchedule, "begin", Kind.PROTOCOL, "StateIsOnDisk Liveness", seeds=300)
+@mutant(SnapshotSchedule, "begin_write", Kind.PROTOCOL, "StateIsOnDisk Liveness", seeds=300)
 def _counts_at_once(original: Any, self: SnapshotSchedule, slot: int, learner: Learner) -> bool:
     """A snapshot counts as durable when its write begins."""
     is_begun = bool(original(self, slot, learner))
@@ -362,7 +362,7 @@ def _only_when_grown(original: Any, self: SnapshotSchedule, replica: Replica) ->
     return self._log_bytes >= max(self._last_bytes, self._least_bytes) and bool(original(self, replica))
 
 
-@mutant(snapshot_transfer, "_PARTS_OF_FULL_LOG", Kind.FULL, "Liveness", seeds=100)
+@mutant(snapshot_schedule, "_PARTS_OF_FULL_LOG", Kind.FULL, "Liveness", seeds=100)
 def _ignores_a_full_log() -> float:
     """A full log does not bring the next snapshot forward."""
     return 1e-9

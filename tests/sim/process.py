@@ -34,7 +34,7 @@ from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.replication import snapshot_transfer
+from concoord_ray.replication import trial_snapshots
 from concoord_ray.roles import archiver, log_writer, replica, supervisor
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
@@ -482,9 +482,9 @@ _TIMES = (
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (replica, "SNAPSHOT_RETRY_S", 0.3),
-    (snapshot_transfer, "SNAPSHOT_RETRY_S", 0.3),
+    (trial_snapshots, "SNAPSHOT_RETRY_S", 0.3),
     (log_writer, "WRITE_INTERVAL_S", 0.3),
-    (snapshot_transfer, "_TRIAL_INTERVAL_S", 0.1),
+    (trial_snapshots, "_TRIAL_INTERVAL_S", 0.1),
     (acceptor_storage, "_GROWTH_BYTES", 2000),
     (vote_log, "_COPIED_BYTES", 500),
     (vote_log, "_ZEROS_BYTES", 500),

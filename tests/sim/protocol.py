@@ -15,7 +15,8 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import NOOP
-from concoord_ray.replication.snapshot_transfer import SnapshotSchedule, StateMessage
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.replication.state_replacement import StateMessage
 from concoord_ray.roles.messenger import AWAY_TICKS
 from concoord_ray.roles.peer_sender import PeerSender
 from concoord_ray.roles.replica import TICK_INTERVAL_S
@@ -212,7 +213,7 @@ class SimulatedReplica:
     def _take_outputs(self) -> None:
         """Send what the core asks for, and count decided slots as executed at once."""
         outputs = self.replica.outputs.take()
-        self._schedule.logged(len(outputs.decisions), sum(len(decided.value) for decided in outputs.decisions))
+        self._schedule.record_growth(len(outputs.decisions), sum(len(decided.value) for decided in outputs.decisions))
         self.replica.truncation.durable_slot = self._schedule.durable_slot
         for send in outputs.send:
             self._removals.sent(send, self.replica.membership, self._watch)
@@ -239,7 +240,7 @@ class SimulatedReplica:
         if saved is None:
             return
         self._watch.disks.saved(self.me, saved.slot)
-        self._schedule.found(saved.slot, len(saved.data))
+        self._schedule.record_durable(saved.slot, len(saved.data))
         self._watch.counts["restarts from disk"] += 1
         if self.replica.install(saved.view, saved.slot, self.host.clock.now()):
             self._watch.installed(self.me, saved.slot)
@@ -247,12 +248,12 @@ class SimulatedReplica:
 
     def _save(self, saved: Saved, disk: SnapshotDisk) -> None:
         """Write a snapshot, unless the disk has as much."""
-        if not self._schedule.begin(saved.slot, self.replica.learner):
+        if not self._schedule.begin_write(saved.slot, self.replica.learner):
             return
 
         def written() -> None:
             self._watch.disks.saved(self.me, saved.slot)
-            self._schedule.written(saved.slot, len(saved.data))
+            self._schedule.finish_write(saved.slot, len(saved.data))
 
         disk.write(saved, written)
 

@@ -18,7 +18,7 @@ from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.repairs import Repairs
-from concoord_ray.replication.service import Service
+from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.replication.uncommitted_copies import Copies
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
@@ -120,12 +120,12 @@ def _says_it_never_ran(self: EndedSessions, session: Any, seq: Any) -> Any:
     return SessionExpired("ended")
 
 
-@mutant(Service, "_notice_leadership", Kind.FULL, "Liveness", seeds=400, first_seed=570)
+@mutant(ReplicaCore, "_notice_leadership", Kind.FULL, "Liveness", seeds=400, first_seed=570)
 def _keeps_routes(original: Any, self: Any, now_s: float) -> None:
     """A replica keeps its reply routes after it steps down."""
-    routes = {key: list(route) for key, route in self._routes.items()}
+    routes = {key: list(route) for key, route in self._routes.by_call.items()}
     original(self, now_s)
-    self._routes.update(routes)
+    self._routes.by_call.update(routes)
 
 
 @mutant(Calls, "next_token", Kind.FULL, "SameExecution ExactlyOnce", seeds=5)
@@ -142,8 +142,8 @@ def _same_token(self: Any) -> int:
     return 7
 
 
-@mutant(Service, "_expire_leases", Kind.FULL, "Liveness", seeds=60)
-def _never_expires(self: Service, now_s: Any) -> None:
+@mutant(ReplicaCore, "_expire_sessions", Kind.FULL, "Liveness", seeds=60)
+def _never_expires(self: ReplicaCore, now_s: Any) -> None:
     """Leases never expire."""
 
 

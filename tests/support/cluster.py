@@ -20,8 +20,9 @@ from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, 
 from concoord_ray.protocol.commands import NOOP, Command, Entry
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.service import Service
-from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSchedule
+from concoord_ray.replication.replica_core import ReplicaCore
+from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import calling, creation, result
 
@@ -35,7 +36,7 @@ class Node:
         self.me = me
         rng = random.Random(me.incarnation)
         replica = Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self.service = Service(replica, AntiEntropy(config), config, now_s, bytes)
+        self.service = ReplicaCore(replica, AntiEntropy(config), config, now_s, bytes)
         self.executor = StateMachine("here", config)
         #: Seconds by which its wall clock is ahead of the others'.
         self.wall_ahead_s = 0.0
@@ -53,7 +54,7 @@ class Node:
         if service.state.install is not None:
             self.executor.restore(service.state.install)
             service.state.install = None
-        reads, service.readings.ready = service.readings.ready, []
+        reads, service.reads.ready = service.reads.ready, []
         for slot, value in self._undone:
             service.anti_entropy.decided(slot, decode_outline(value))
             self.executor.apply(slot, value)
@@ -71,10 +72,11 @@ class Node:
         executor, state = self.executor, self.service.state
         snapshot, faults = executor.save(executor.state.stop_sign)
         if faults:
-            state.failed(str(faults[0]), (), now_s)  # Nothing is quarantined here: fault records need a supervisor.
+            # Nothing is quarantined here: fault records need a supervisor.
+            state.snapshot_failed(str(faults[0]), (), now_s)
         else:
-            state.made(Snapshot(executor.next_slot, snapshot), now_s)
-            self._schedule.found(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
+            state.offer_snapshot(Snapshot(executor.next_slot, snapshot), now_s)
+            self._schedule.record_durable(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
             self.service.replica.truncation.durable_slot = executor.next_slot
 
 
@@ -205,7 +207,7 @@ class Cluster:
             self.now_s += TICK_S
             for node in self.nodes.values():
                 node.service.tick(self.now_s)
-                node.service.propose_upkeep(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
+                node.service.batcher.propose_upkeep(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             for client in self.clients:
                 client.requests.tick(self.now_s)
                 client.session.tick(self.now_s)
@@ -222,15 +224,15 @@ class Cluster:
         moved = False
         for node in list(self.nodes.values()):
             service = node.service
-            service.flush(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
+            service.batcher.flush(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             node.execute(self.now_s)
-            moved |= service.wants_flush()
+            moved |= service.batcher.wants_flush()
             taken = service.replica.outputs.take()
             assert not taken.decisions
             for send in taken.send:
                 for to in send.to:
                     moved |= self._to_member(node.me, to, send.message)
-            to_clients, service.to_clients = service.to_clients, []
+            to_clients, service.outbox.messages = service.outbox.messages, []
             for to, message in to_clients:
                 for client in self.clients:
                     if client.me == to and self._reach(node.me, to):

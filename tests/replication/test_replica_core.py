@@ -15,8 +15,8 @@ from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, encode
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
-from concoord_ray.replication import service as service_module
-from concoord_ray.replication.service import ToClient
+from concoord_ray.replication import backlog
+from concoord_ray.replication.reply_routes import ToClient
 from concoord_ray.runtime.context import current, now
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.tables import deadlines
@@ -68,15 +68,15 @@ def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_fl
     command, at_once = encode_message(calling(client.create(Counter), "increment")), []
     for seq in (100, 101):
         submit_by_hand(cluster, client, command, [seq])
-        at_once.append(service.flushes_at_once())
-        service.flush(cluster.now_s, 0)
-        assert not service.flushes_at_once()
+        at_once.append(service.batcher.should_flush_at_once())
+        service.batcher.flush(cluster.now_s, 0)
+        assert not service.batcher.should_flush_at_once()
     assert at_once == [True, False]
 
 
 def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_module, "_MAX_BATCH_COMMANDS", 3)
-    monkeypatch.setattr(service_module, "_MAX_BATCH_BYTES", 400)
+    monkeypatch.setattr(backlog, "_MAX_BATCH_COMMANDS", 3)
+    monkeypatch.setattr(backlog, "_MAX_BATCH_BYTES", 400)
     cluster = Cluster()
     client = cluster.client()
     register = client.create(Register)
@@ -101,10 +101,10 @@ def test_a_command_above_max_payload_bytes_is_refused_before_it_is_proposed(exce
     """Otherwise every leader in turn would fail to propose it."""
     cluster = Cluster(Config(max_frame_bytes=64 << 10))
     client, service = cluster.client(), cluster.leader.service
-    size_bytes = cluster.config.max_payload_bytes - service_module.size_of(entry_of(client, 77)) + excess
+    size_bytes = cluster.config.max_payload_bytes - backlog.size_of(entry_of(client, 77)) + excess
     service.receive_client(client.me, Request(entry_of(client, 77, bytes(size_bytes))), cluster.now_s)
-    refusals = [(to, isinstance(each, Reply) and refused(each)) for to, each in service.to_clients]
-    assert (refusals, service.wants_flush()) == ([(client.me, "FrameTooLarge")] * excess, not excess)
+    refusals = [(to, isinstance(each, Reply) and refused(each)) for to, each in service.outbox.messages]
+    assert (refusals, service.batcher.wants_flush()) == ([(client.me, "FrameTooLarge")] * excess, not excess)
 
 
 def test_a_result_too_large_for_a_frame_is_refused() -> None:
@@ -134,10 +134,10 @@ def test_commands_refused_by_a_full_queue_are_sent_again() -> None:
 def submit_by_hand(cluster: Cluster, client: Client, command: bytes, seqs: Iterable[int]) -> int:
     """Send requests to the leader at once, and return how many it refuses as busy."""
     service = cluster.leader.service
-    service.to_clients.clear()
+    service.outbox.messages.clear()
     for seq in seqs:
         service.receive_client(client.me, Request(entry_of(client, seq, command)), cluster.now_s)
-    return sum(isinstance(message, Busy) for _, message in service.to_clients)
+    return sum(isinstance(message, Busy) for _, message in service.outbox.messages)
 
 
 def test_commands_count_for_the_queue_limit_until_they_are_executed() -> None:
@@ -176,22 +176,22 @@ def test_the_queue_is_limited_in_bytes() -> None:
     assert submit_by_hand(cluster, client, command, range(100, 110)) == 6
     read = encode_message(calling(register, "get", "x" * 3_000))
     service = cluster.leader.service
-    service.to_clients.clear()
+    service.outbox.messages.clear()
     for seq in range(1, 11):
         service.receive_client(client.me, Read(entry_of(client, -seq, read)), cluster.now_s)
-    assert sum(isinstance(message, Busy) for _, message in service.to_clients) == 6
+    assert sum(isinstance(message, Busy) for _, message in service.outbox.messages) == 6
 
 
 def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_module, "_MAX_BYTES_IN_FLIGHT", 1_000)
-    monkeypatch.setattr(service_module, "_MAX_BATCH_BYTES", 5_000)
+    monkeypatch.setattr(backlog, "_MAX_BYTES_IN_FLIGHT", 1_000)
+    monkeypatch.setattr(backlog, "_MAX_BATCH_BYTES", 5_000)
     cluster = Cluster()
     client = cluster.client()
     register = client.create(Register)
     command = encode_message(calling(register, "append", "x" * 5_000))
     submit_by_hand(cluster, client, command, range(100, 104))
     leader = cluster.leader
-    leader.service.flush(cluster.now_s, 0)
+    leader.service.batcher.flush(cluster.now_s, 0)
     assert leader.service.replica.leader.slots_in_flight == 1
     cluster.settle()
     assert len(client.read(register, "get")) == 4
@@ -201,11 +201,11 @@ def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) ->
 def test_the_window_is_closed_while_the_undecided_slots_fill_it(
     monkeypatch: pytest.MonkeyPatch, room_bytes: int
 ) -> None:
-    monkeypatch.setattr(service_module, "_MAX_BYTES_IN_FLIGHT", 1_000)
-    backlog = service_module.Backlog(Config())
-    backlog.take(Entry(1, 1, (), b""), service_module._MAX_BYTES_IN_FLIGHT - room_bytes)
-    backlog.next_batch(7)
-    assert (backlog.has_window(7), backlog.has_window(8)) == (bool(room_bytes), True)
+    monkeypatch.setattr(backlog, "_MAX_BYTES_IN_FLIGHT", 1_000)
+    queue = backlog.Backlog(Config())
+    queue.add(Entry(1, 1, (), b""), backlog._MAX_BYTES_IN_FLIGHT - room_bytes)
+    queue.take_batch(7)
+    assert (queue.has_window(7), queue.has_window(8)) == (bool(room_bytes), True)
 
 
 def test_unconfirmed_reads_are_limited() -> None:
@@ -219,12 +219,12 @@ def test_unconfirmed_reads_are_limited() -> None:
     outbox, client.requests.outbox = client.requests.outbox, []
     for _, message in outbox:
         leader.service.receive_client(client.me, message, cluster.now_s)
-    told = [message for _, message in leader.service.to_clients if isinstance(message, Busy)]
+    told = [message for _, message in leader.service.outbox.messages if isinstance(message, Busy)]
     assert len(told) == 10 - SMALL.max_queued_commands
 
 
 def test_large_read_results_are_made_one_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service_module, "_READ_RESULTS_BYTES", 100_000)
+    monkeypatch.setattr("concoord_ray.replication.reads._READ_RESULTS_BYTES", 100_000)
     cluster = Cluster()
     client = cluster.client()
     register = client.create(Register)
@@ -234,23 +234,23 @@ def test_large_read_results_are_made_one_at_a_time(monkeypatch: pytest.MonkeyPat
     at_once = []
     service = cluster.leader.service
     while not all(seq in client.ended for seq in reads):
-        service.flush(cluster.now_s, 0)
-        at_once.append(len(service.readings.ready))
+        service.batcher.flush(cluster.now_s, 0)
+        at_once.append(len(service.reads.ready))
         cluster._turn()
     assert max(at_once) == 1
-    assert service.readings.is_full() is False
+    assert service.reads.is_full() is False
 
 
 def test_a_slow_client_does_not_delay_others(cluster: Cluster) -> None:
     slow, other = cluster.client(), cluster.client()
     counter = slow.create(Counter)
     service = cluster.leader.service
-    service.crowded(slow.me)
+    service.pause_reads(slow.me)
     held = [slow.submit(calling(counter, "getvalue"), readonly=True) for _ in range(50)]
     assert other.read(counter, "getvalue") == 0
     assert not any(seq in slow.ended for seq in held)
     assert other.call(counter, "increment") == 1
-    service.has_room(slow.me)
+    service.resume_reads(slow.me)
     cluster.settle()
     assert [slow.result(seq) for seq in held] == [1] * 50
 
@@ -259,19 +259,19 @@ def test_a_slow_client_does_not_delay_others(cluster: Cluster) -> None:
 def test_results_of_a_disconnected_client_are_dropped(
     routes_per_disconnect: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("concoord_ray.replication.service._ROUTES_PER_DISCONNECT", routes_per_disconnect)
+    monkeypatch.setattr("concoord_ray.replication.reply_routes._ROUTES_PER_DISCONNECT", routes_per_disconnect)
     cluster = Cluster()
     slow = cluster.client()
     counter = slow.create(Counter)
     service = cluster.leader.service
-    service.crowded(slow.me)
+    service.pause_reads(slow.me)
     for _ in range(50):
         slow.submit(calling(counter, "getvalue"), readonly=True)
     cluster.settle()
     service.disconnected(slow.me, cluster.now_s)
     cluster.run(0.5)
-    assert len(service.readings.unanswered) == 0
-    assert service._routes == {}
+    assert len(service.reads.unanswered) == 0
+    assert service._routes.by_call == {}
 
 
 # Replies.
@@ -290,7 +290,7 @@ def test_a_resent_request_is_not_proposed_again(cluster: Cluster) -> None:
         service.receive_client(source, again, cluster.now_s)
     cluster.settle()
     assert cluster.leader.executor.next_slot == before
-    service.to_clients.clear()
+    service.outbox.messages.clear()
     client.submit(calling(lock, "release"))
     cluster.cut.add(gateway)
     cluster.settle()
@@ -304,22 +304,22 @@ def test_every_sender_of_a_request_is_answered_once(cluster: Cluster, client: Cl
     request = Request(entry_of(client, 77, encode_message(calling(counter, "increment"))))
     for gateway in [*gateways, *gateways]:
         service.receive_client(gateway, request, cluster.now_s)
-    service.flush(cluster.now_s, 0)
+    service.batcher.flush(cluster.now_s, 0)
     sent: list[Member] = []
     for _ in range(10):
         cluster.leader.execute(cluster.now_s)
-        sent += [to for to, message in service.to_clients if isinstance(message, Reply)]
+        sent += [to for to, message in service.outbox.messages if isinstance(message, Reply)]
         cluster._turn()
     assert sorted(sent) == gateways
     assert client.read(counter, "getvalue") == 1
-    assert service._routes == {}
+    assert service._routes.by_call == {}
 
 
 def test_followers_redirect_clients_to_the_leader(cluster: Cluster, client: Client) -> None:
     leader = cluster.leader
     follower = next(node for node in cluster.nodes.values() if node is not leader)
     follower.service.receive_client(client.me, Request(entry_of(client, 5)), cluster.now_s)
-    assert follower.service.to_clients == [(client.me, NotLeader(leader.me.index, True))]
+    assert follower.service.outbox.messages == [(client.me, NotLeader(leader.me.index, True))]
 
 
 def test_a_leader_that_steps_down_forgets_the_commands_that_it_has_not_proposed() -> None:
@@ -414,7 +414,7 @@ def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads(cluster: Clu
     old.service.receive_client(client.me, Read(entry_of(client, -9, encode_message(calling(counter, "getvalue")))), 0.0)
     for _ in range(5):
         cluster._turn()
-        assert old.service.readings.ready == []
+        assert old.service.reads.ready == []
     cluster.run(3.0)
     led.append(old.service.replica.is_leader)
     assert led == [True, False]
@@ -425,7 +425,7 @@ def test_reads_see_all_writes_and_leave_no_trace(cluster: Cluster, client: Clien
     for value in range(1, 6):
         assert client.call(counter, "increment") == value
         assert client.read(counter, "getvalue") == value
-    assert (cluster.leader.service._routes, len(cluster.leader.service.readings.unanswered)) == ({}, 0)
+    assert (cluster.leader.service._routes.by_call, len(cluster.leader.service.reads.unanswered)) == ({}, 0)
     cluster.kill(cluster.leader.me.index)
     cluster.run(3.0)
     before = cluster.leader.executor.next_slot
@@ -488,10 +488,10 @@ def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record(cluster
     state = cluster.leader.service.state
     state.receive(follower.me, fault, cluster.now_s)
     assert (state.wants_trial, state.fault_records.take_due(cluster.now_s)) == (True, ())
-    state.failed(str(fault), [fault], cluster.now_s)
+    state.snapshot_failed(str(fault), [fault], cluster.now_s)
     service, slot, wants_trial = cluster.leader.service, cluster.leader.executor.next_slot, state.wants_trial
     service.executed(Applied(slot, last_token=7, crowded=(3,)), cluster.now_s)
-    service.propose_upkeep(cluster.now_s, 0)
+    service.batcher.propose_upkeep(cluster.now_s, 0)
     cluster.settle()
     (batch,) = (decode_batch(each.value) for each in service.replica.learner.page(slot, 1 << 20))
     assert (wants_trial, [each.objects for each in batch.fault_records]) == (False, [(1,)])
@@ -614,7 +614,7 @@ def test_an_idle_replica_rests_until_its_next_duty_or_the_end_of_a_lease(cluster
     now_s = cluster.now_s
     for service in (node.service for node in cluster.nodes.values()):
         assert (service.is_at_rest(now_s), service.rest_s(now_s)) == (True, service.replica.due_at_s - now_s)
-        service._leases_hold_until_s = now_s
+        service.leases.hold_until_s = now_s
         assert (service.rest_s(now_s) == 0) is service.replica.is_leader
     submit_by_hand(cluster, client, b"", [100])
     assert not cluster.leader.service.is_at_rest(now_s)
@@ -652,9 +652,9 @@ def test_a_session_that_is_never_used_expires_after_its_lease() -> None:
     cluster = Cluster(Config(session_ttl_s=1.0))
     cluster.cut.add(cluster.client().me)
     cluster.run(0.5)
-    assert cluster.leader.service.n_sessions == 1
+    assert len(cluster.leader.service.leases) == 1
     cluster.run(0.6)
-    assert cluster.leader.service.n_sessions == 0
+    assert len(cluster.leader.service.leases) == 0
 
 
 def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases(cluster: Cluster, client: Client) -> None:
@@ -663,9 +663,9 @@ def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases(cluster: Cluster
     service = cluster.leader.service
 
     def answer(now_s: float) -> list[ToClient]:
-        service.to_clients.clear()
+        service.outbox.messages.clear()
         service.receive_client(client.me, keep_alive, now_s)
-        return service.to_clients
+        return service.outbox.messages
 
     heard_at_s = service.replica.majority_heard_at_s
     assert answer(heard_at_s + 0.2) == [(client.me, Kept(keep_alive.session, 1))]
@@ -691,7 +691,7 @@ def test_reads_renew_the_lease_unless_a_gateway_sends_them(role: Role, cluster: 
     counter = client.create(Counter)
     assert client.session.id is not None
     service = cluster.leader.service
-    lease = service._leases[client.session.id]
+    lease = service.leases._by_session[client.session.id]
     before_s = lease.until_s
     cluster.now_s += 1.0
     sender = client.me if role is Role.CLIENT else Member(role, 9, 9)
@@ -719,24 +719,24 @@ def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role
     newcomer = Member(kind, 9, 9)
     service = cluster.leader.service
     service.connected(newcomer, cluster.now_s)
-    assert service.to_clients == [(newcomer, Leading(RELEASE, OLDEST_CALLER))]
-    service.to_clients.clear()
+    assert service.outbox.messages == [(newcomer, Leading(RELEASE, OLDEST_CALLER))]
+    service.outbox.messages.clear()
     isolate_acceptors(cluster)
     while service.replica.is_leader:
         cluster.now_s += 0.1
         service.tick(cluster.now_s)
-    assert service.to_clients == [(newcomer, NotLeader(None, False))]
+    assert service.outbox.messages == [(newcomer, NotLeader(None, False))]
     service.disconnected(newcomer, cluster.now_s)
-    assert newcomer not in service._clients
+    assert newcomer not in service.outbox.clients
 
 
 def test_gateways_can_probe_the_leader(cluster: Cluster) -> None:
     """A gateway has no session, and calls that are parked with an idle leader hear nothing for hours."""
     service = cluster.leader.service
     gateway = Member(Role.GATEWAY, 3, 9)
-    service.to_clients.clear()
+    service.outbox.messages.clear()
     service.receive_client(gateway, KeepAlive(0, 17), cluster.now_s)
-    assert service.to_clients == [(gateway, Kept(0, 17))]
+    assert service.outbox.messages == [(gateway, Kept(0, 17))]
 
 
 def test_a_burst_of_timeouts_is_spread_over_slots_with_other_calls_between_them(

@@ -1,0 +1,109 @@
+"""The leader's queue of commands: its bounds, and how many commands go into one batch."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from itertools import accumulate
+
+import msgspec
+
+from concoord_ray.config import Config
+from concoord_ray.protocol.commands import Entry
+
+#: The encoded size of an entry without its command and acks, of each ack, and of each seq in ``Entry.after``.
+_ENTRY_BYTES = 32
+_ACK_BYTES = 18
+_SEQ_BYTES = 9
+
+_MAX_BATCH_COMMANDS = 4096
+_MAX_BATCH_BYTES = 4 << 20
+#: No further batch is proposed while the undecided ones total this size.
+_MAX_BYTES_IN_FLIGHT = 16 << 20
+
+
+def size_of(entry: Entry) -> int:
+    """Return an upper bound for an entry's encoded size in a batch, assuming realistic session ids and seqs."""
+    return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks) + _SEQ_BYTES * len(entry.after)
+
+
+class _ProposedBatch(msgspec.Struct, gc=False):
+    slot: int
+    n_entries: int
+    size_bytes: int
+
+
+class Backlog:
+    """The commands that the leader has accepted and not yet executed, and their size.
+
+    A command counts until its slot is applied here: while it waits to be proposed, while acceptors vote, and while user
+    code holds up the executor. So this limit bounds every queue behind the leader. Parked calls do not count, so the
+    release of a lock is accepted however many calls wait for it.
+    """
+
+    def __init__(self, config: Config) -> None:
+        #: The entries that wait to be proposed, and their size.
+        self.waiting: list[Entry] = []
+        self._waiting_bytes = 0
+        #: The batches that are proposed and not applied, in slot order.
+        self._proposed: deque[_ProposedBatch] = deque()
+        #: The number and the size of the waiting and the proposed entries together.
+        self._n_entries = 0
+        self._size_bytes = 0
+        self._max_entries = config.max_queued_commands
+        self._max_bytes = config.max_queued_bytes
+        self._max_batch_bytes = min(_MAX_BATCH_BYTES, config.max_payload_bytes)
+
+    def __len__(self) -> int:
+        return self._n_entries
+
+    def is_full(self) -> bool:
+        """Return whether clients' commands must be refused for now."""
+        return self._n_entries >= self._max_entries or self._size_bytes >= self._max_bytes
+
+    def add(self, entry: Entry, size_bytes: int) -> None:
+        """Add an entry; ``size_bytes`` is its ``size_of``. The leader adds its own entries even to a full backlog."""
+        self._n_entries += 1
+        self._size_bytes += size_bytes
+        self.waiting.append(entry)
+        self._waiting_bytes += size_bytes
+
+    def take_batch(self, slot: int) -> tuple[Entry, ...]:
+        """Remove and return the entries to propose in this slot: as many as the limits allow, and at least one."""
+        entries = self.waiting
+        size_bytes = self._waiting_bytes
+        if len(entries) <= _MAX_BATCH_COMMANDS and size_bytes <= self._max_batch_bytes:
+            self.waiting = []
+        else:
+            running_totals = list(accumulate(map(size_of, entries[:_MAX_BATCH_COMMANDS])))
+            n_fitting = max(1, bisect_right(running_totals, self._max_batch_bytes))
+            self.waiting = entries[n_fitting:]
+            entries = entries[:n_fitting]
+            size_bytes = running_totals[n_fitting - 1]
+        self._waiting_bytes -= size_bytes
+        self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))
+        return tuple(entries)
+
+    def has_window(self, decided_below: int) -> bool:
+        """Return whether the undecided slots, from ``decided_below`` on, total less than ``_MAX_BYTES_IN_FLIGHT``."""
+        if self._size_bytes < _MAX_BYTES_IN_FLIGHT:  # The usual case, which needs no sum.
+            return True
+        undecided_bytes = 0
+        for batch in reversed(self._proposed):
+            if batch.slot < decided_below:
+                break
+            undecided_bytes += batch.size_bytes
+        return undecided_bytes < _MAX_BYTES_IN_FLIGHT
+
+    def forget_applied(self, applied_slot: int) -> None:
+        """Stop counting the entries in the slots below ``applied_slot``."""
+        while self._proposed and self._proposed[0].slot < applied_slot:
+            batch = self._proposed.popleft()
+            self._n_entries -= batch.n_entries
+            self._size_bytes -= batch.size_bytes
+
+    def clear(self) -> None:
+        """Forget everything, because another replica leads."""
+        self.waiting.clear()
+        self._proposed.clear()
+        self._n_entries = self._size_bytes = self._waiting_bytes = 0
