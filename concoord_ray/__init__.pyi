@@ -5,7 +5,7 @@ from concoord_ray.api.backups import backup as backup
 from concoord_ray.api.class_warnings import ArgumentsIgnored as ArgumentsIgnored
 from concoord_ray.api.class_warnings import EditedClassWarning as EditedClassWarning
 from concoord_ray.api.class_warnings import LibraryMismatch as LibraryMismatch
-from concoord_ray.api.decorator import ReplicatedClass as ReplicatedClass
+from concoord_ray.api.creation import ReplicatedClass as ReplicatedClass
 from concoord_ray.api.decorator import replicated as replicated
 from concoord_ray.api.deletion import delete as delete
 from concoord_ray.api.determinism import NondeterminismWarning as NondeterminismWarning

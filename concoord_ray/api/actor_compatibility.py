@@ -16,7 +16,7 @@ from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.methods import static
 
 #: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
-_MET = frozenset(
+_NEEDLESS = frozenset(
     """concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
 )
@@ -30,7 +30,7 @@ _OF_A_PROCESS = {
     "runtime_env": "objects share the replicas' environment. Write concoord.init(runtime_env=...)",
 }
 #: Ray's other options, each with the reason why it cannot work, and with advice.
-_INSTEAD = {
+_ADVICE = {
     **_OF_A_PROCESS,
     **dict.fromkeys(
         ("num_gpus", "accelerator_type"), "replicas have no GPUs. Remove it; keep that work in a Ray actor"
@@ -40,7 +40,7 @@ _INSTEAD = {
     "num_returns": "a call has one ObjectRef. Remove it, and write: a, b = ray.get(handle.method.remote())",
     "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
 }
-#: Default values of options in ``_INSTEAD``. An option that is set to its default is accepted.
+#: Default values of options in ``_ADVICE``. An option that is set to its default is accepted.
 _DEFAULTS = {"num_returns": 1, "max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
 
@@ -60,18 +60,21 @@ def check_options(where: str, options: Mapping[str, Any], own: Iterable[str] = (
     """Raise ConfigurationError for options of Ray that cannot work here, and TypeError for unknown ones."""
     refused = []
     for name, value in options.items():
-        if name in _MET or name in own:
+        if name in _NEEDLESS or name in own:
             continue
-        if name not in _INSTEAD:
+        if name not in _ADVICE:
             raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(own))}.")
         if _asks_for_something(name, value):
-            refused.append(f"{where} cannot have {name}={value!r}: {_INSTEAD[name]}.")
+            refused.append(f"{where} cannot have {name}={value!r}: {_ADVICE[name]}.")
     if refused:
         raise ConfigurationError("\n".join(refused))
 
 
 def _asks_for_something(option: str, value: Any) -> bool:
-    return bool(value) and value != _DEFAULTS.get(option) and not (option == "num_cpus" and value <= 1)
+    """Return whether one of Ray's options has a value that would make a difference to an actor."""
+    if not value or value == _DEFAULTS.get(option):
+        return False
+    return option != "num_cpus" or value > 1
 
 
 def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str]) -> str:
@@ -121,5 +124,5 @@ def check_methods(cls: type, methods: Iterable[str]) -> None:
                 f"{where} is a generator, and a call has one result. Return a list instead, and write: for item in "
                 f"handle.{name}(). For a stream use concoord.Queue. If only other methods call it, rename it _{name}."
             )
-        marks = {each: getattr(function, f"__ray_{each}__", None) for each in ("num_returns", "retry_exceptions")}
+        marks = {option: getattr(function, f"__ray_{option}__", None) for option in ("num_returns", "retry_exceptions")}
         check_options(f"@ray.method of {where}", marks)

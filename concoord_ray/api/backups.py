@@ -52,21 +52,21 @@ def backup(
     until_s = time.monotonic() + timeout_s
     connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     gcs.check_is_owner(name, "backup()")
-    while (found := status(name)).leader is None:  # A busy leader may be too late for one status.
+    while (members := status(name)).leader is None:  # A busy leader may be too late for one status.
         if time.monotonic() > until_s:
             raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
         time.sleep(_LOOK_AGAIN_S)
     # The leader comes last: taking a snapshot would delay its calls.
-    asked = sorted(live_replicas(found), key=lambda replica: replica.is_leader)
+    asked = sorted(live_replicas(members), key=lambda replica: replica.is_leader)
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
     plan = current_run(connection_to(name).plan).plan
     with step(progress, "Taking a snapshot"):
-        _, data = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
+        _, snapshot = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
     with step(progress, "Writing the backup"):
-        write(data)
-    head = snapshot_header(data)
+        write(snapshot)
+    head = snapshot_header(snapshot)
     for gap in head.gaps:
         logger.warning("the backup %s does not have the whole state of an object: %s", path, gap)
     return head.next_slot

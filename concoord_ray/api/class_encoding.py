@@ -39,39 +39,57 @@ _last_encoded: WeakKeyDictionary[type, EncodedClass] = WeakKeyDictionary()
 def encode_for_ensemble(cls: type) -> EncodedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     pin(cls.__module__)
-    encoded = encode_class(cls)
+    pickled = encode_class(cls)
     last = _last_encoded.get(cls)
-    if last is None or last.encoded != encoded:
-        methods = method_flags(cls)
-        if uses_asyncio := needs_asyncio(cls):  # It may have no async method, and yet start a task.
-            methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
-        if goes_by_value(cls):
-            read_again(cls)
-            encoded = encode_class(cls)
-            class_id = version_of(cls).id
-        else:
-            class_id = hashlib.blake2b(encoded + encode_message(methods), digest_size=16).digest()
-        if not is_shipped(cls):
-            warn_of_settings(cls, _location_of(cls))
-            about = About(
-                class_id, _location_of(cls), method_help(cls, methods), cls.__module__, _source_digest(cls), PYTHON[1]
-            )
-        else:  # A handle looks up the docstrings of this package's own classes locally.
-            about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
-        last = _last_encoded[cls] = EncodedClass(encoded, methods, with_declarations(about, cls, methods), uses_asyncio)
+    if last is None or last.encoded != pickled:
+        last = _last_encoded[cls] = _describe(cls, pickled)
     return last
+
+
+def _describe(cls: type, pickled: bytes) -> EncodedClass:
+    """Work out the methods and the version of a class that is new, or whose pickle has changed."""
+    methods = method_flags(cls)
+    uses_asyncio = needs_asyncio(cls)
+    if uses_asyncio:  # Even a plain method may start a task.
+        methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
+    if goes_by_value(cls):
+        read_again(cls)
+        pickled = encode_class(cls)
+        class_id = version_of(cls).id
+    else:  # The pickle has only the class's name.
+        class_id = hashlib.blake2b(pickled + encode_message(methods), digest_size=16).digest()
+    if is_shipped(cls):  # A handle looks up the docstrings of this package's own classes locally.
+        about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
+    else:
+        location = _location_of(cls)
+        warn_of_settings(cls, location)
+        about = About(
+            class_id=class_id,
+            place=location,
+            help=method_help(cls, methods),
+            module=cls.__module__,
+            source=_source_digest(cls),
+            python=PYTHON[1],
+        )
+    return EncodedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio)
 
 
 def needs_asyncio(cls: type) -> bool:
     """Return whether a user's class uses asyncio. It may have no async method, and yet start a task."""
-    return not is_shipped(cls) and not {"asyncio", "_asyncio"}.isdisjoint(required_packages(cls))
+    if is_shipped(cls):
+        return False
+    packages = required_packages(cls)
+    return "asyncio" in packages or "_asyncio" in packages
 
 
 def _source_digest(cls: type) -> bytes:
     """Return a hash of the source code of a class and the classes it uses, or ``b""`` if its source is unavailable."""
     uses = version_of(cls).uses if goes_by_value(cls) else ()
-    texts = [_source_text(each) for each in (cls, *(found_at(*place.split(":")) for place, _ in uses))]
-    return hashlib.blake2b("".join(texts).encode(errors="replace"), digest_size=16).digest() if texts[0] else b""
+    own_source = _source_text(cls)
+    if not own_source:
+        return b""
+    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses]
+    return hashlib.blake2b("".join([own_source, *used_sources]).encode(errors="replace"), digest_size=16).digest()
 
 
 def _source_text(cls: Any) -> str:

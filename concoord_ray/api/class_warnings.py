@@ -37,6 +37,7 @@ _SETTINGS: dict[str, Callable[[Any], bool]] = {
     "sklearn.get_config": lambda config: config.get("transform_output", "default") == "default",
     "torch.get_default_dtype": lambda dtype: str(dtype) == "torch.float32",
 }
+#: The classes for which ``warn_of_edit`` has warned.
 _warned: WeakSet[type] = WeakSet()
 #: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
@@ -66,13 +67,13 @@ def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
 
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
     """Warn if an existing object was created with other arguments than those in ``texts``."""
-    given = {IDLE_TTL: "None", **info.given}
-    others = [name for name, text in texts.items() if differ(given.get(name, text), text)]
-    if others:
-        made = ", ".join(f"{name}={given[name]}" for name in others)
-        ignored = ", ".join(f"{name}={texts[name]}" for name in others)
+    existing = {IDLE_TTL: "None", **info.given}
+    differing = [name for name, text in texts.items() if differ(existing.get(name, text), text)]
+    if differing:
+        made = ", ".join(f"{name}={existing[name]}" for name in differing)
+        ignored = ", ".join(f"{name}={texts[name]}" for name in differing)
         text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
-        if info.is_family and others != [IDLE_TTL]:
+        if info.is_family and differing != [IDLE_TTL]:
             text += " The family's configure(...) changes the arguments for its next objects."
         warn_caller(text, ArgumentsIgnored)
 
@@ -80,8 +81,10 @@ def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
 def warn_of_settings(cls: type, location: str) -> None:
     """Warn if this process has changed a setting of a library that the class uses. Executors have the default."""
     for setting, is_default in _SETTINGS.items():
-        library, getter = setting.split(".")
-        if (get := found_at(library, getter)) and not is_default(get()) and library in required_packages(cls):
+        library, getter_name = setting.split(".")
+        getter = found_at(library, getter_name)
+        is_changed = getter and not is_default(getter())
+        if is_changed and library in required_packages(cls):
             text = (
                 f"{cls.__name__} ({location}) runs with the default of {setting}(), which this process has "
                 f"changed. Give its methods that setting in a with block, or as an argument such as dtype=."
@@ -96,11 +99,14 @@ def has_compared_libraries(connection: EnsembleConnection, cls: type) -> bool:
 
 def warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
     """Warn, once for each class and run, if the members lack a library of the class or have another version of it."""
+    if has_compared_libraries(connection, cls):
+        return
     plan = connection.plan
-    if _compared.get(cls) != plan.run_id and has_ray() and (found := differing_libraries(plan, cls)):
+    differences = differing_libraries(plan, cls) if has_ray() else []
+    if differences:
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
-            f"{'; '.join(found)}. Install the same on every node, or call concoord.restart(runtime_env=...)."
+            f"{'; '.join(differences)}. Install the same on every node, or call concoord.restart(runtime_env=...)."
         )
         warn_caller(text, LibraryMismatch)
     _compared[cls] = plan.run_id

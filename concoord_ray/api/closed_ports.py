@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
 
 from concoord_ray.client_on_ray.ensemble_connection import connections
 from concoord_ray.cluster import gcs, member_requests
@@ -36,30 +38,45 @@ def find_closed_ports(plan: Plan) -> list[str]:
         time.sleep(_LOOK_AGAIN_S)
 
 
-def find_unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[tuple[str, MemberReport, float]]:
-    """Yield who waits for a running member's port to answer, that member's report, and for how many seconds."""
-    running = {(each.member, each.address): each for each in reports}
-    dialers = [(f"node {each.node_id:.8} ({each.address.host})", each.unreached) for each in reports]
+class Unreached(NamedTuple):
+    """A running member whose port has not answered a process that dials it."""
+
+    #: The process that dials, in words.
+    dialer: str
+    target: MemberReport
+    for_s: float
+
+
+def find_unreached(plan: Plan, reports: Collection[MemberReport]) -> Iterator[Unreached]:
+    """Yield the attempts of the members, and of this process, that wait for the port of a member in ``reports``."""
+    running = {(report.member, report.address): report for report in reports}
+    dialers = [(_node_text(report), report.unreached) for report in reports]
     for connection in connections():
         if connection.plan.ensemble == plan.ensemble and connection.is_usable():
             own = connection.client.tracker.messenger.peers.unreached()
             dialers.append((f"this process on node {connection.node_id:.8}", own))
-    for source, unreached in dialers:
-        for member, address, for_s in unreached:
-            if (member, address) in running:
-                yield source, running[member, address], for_s
+    for dialer, attempts in dialers:
+        for member, address, for_s in attempts:
+            if (member, address) in running:  # Otherwise the member is dead or has moved, and no port is to blame.
+                yield Unreached(dialer, running[member, address], for_s)
 
 
-def closed_port_warnings(unreached: Iterable[tuple[str, MemberReport, float]]) -> list[str]:
+def _node_text(report: MemberReport) -> str:
+    return f"node {report.node_id:.8} ({report.address.host})"
+
+
+def closed_port_warnings(unreached: Iterable[Unreached]) -> list[str]:
     """Return a warning for each node that has running members whose ports have long not answered."""
-    nodes: dict[str, tuple[set[str], set[str]]] = {}
-    for source, target, for_s in unreached:
+    ports: dict[str, set[str]] = defaultdict(set)
+    dialers: dict[str, set[str]] = defaultdict(set)
+    for dialer, target, for_s in unreached:
         if for_s >= _CLOSED_AFTER_S:
-            sources, ports = nodes.setdefault(f"node {target.node_id:.8} ({target.address.host})", (set(), set()))
-            sources.add(source)
-            ports.add(f"port {target.address.port} ({target.member.role} {target.member.index})")
+            node = _node_text(target)
+            ports[node].add(f"port {target.address.port} ({target.member.role} {target.member.index})")
+            dialers[node].add(dialer)
     return [
-        f"{node} cannot be reached at {', '.join(sorted(ports))} from {', '.join(sorted(sources))}, although Ray "
-        f"reaches it. Open the ports, or give others as ports=(low, high) to restart(), or to a first init()."
-        for node, (sources, ports) in sorted(nodes.items())
+        f"{node} cannot be reached at {', '.join(sorted(ports[node]))} from {', '.join(sorted(dialers[node]))}, "
+        f"although Ray reaches it. Open the ports, or give others as ports=(low, high) to restart(), or to a first "
+        f"init()."
+        for node in sorted(ports)
     ]

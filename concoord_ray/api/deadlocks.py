@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Union
+from typing import NamedTuple, Union
 
 from concoord_ray.protocol.reports import Contended, Deadlock, Holder, ObjectUse, Waiting
 
@@ -26,17 +26,17 @@ _Node = Union[_Owner, int]
 
 def find_deadlocks(contended: Sequence[Contended]) -> tuple[Deadlock, ...]:
     """Return the deadlocks among the holders of these primitives, the certain ones first."""
-    certain = list(_cycles(_stuck(contended, is_strict=True)))
-    found = [Deadlock(tuple(_uses(contended, nodes, is_strict=True))) for nodes in certain]
-    known = {node for nodes in certain for node in nodes if not isinstance(node, int)}
-    for nodes in _cycles(_stuck(contended, is_strict=False)):
-        uses = tuple(_uses(contended, nodes, is_strict=False))
+    certain = list(_cycles(_stuck_graph(contended, is_strict=True)))
+    deadlocks = [Deadlock(tuple(_uses(contended, cycle, is_strict=True))) for cycle in certain]
+    reported_callers = {node for cycle in certain for node in cycle if not isinstance(node, int)}
+    for cycle in _cycles(_stuck_graph(contended, is_strict=False)):
+        uses = tuple(_uses(contended, cycle, is_strict=False))
         waits = [waiting for use in uses for waiting in use.waiting]
         # A caller that starts several acquires of one lock by ``.remote()`` only queues up behind itself.
         is_queueing = len(set(map(_owner, waits))) == 1 and not any(waiting.is_blocked for waiting in waits)
-        if known.isdisjoint(nodes) and not is_queueing:
-            found.append(Deadlock(uses, _doubt(contended, nodes, waits)))
-    return tuple(found)
+        if reported_callers.isdisjoint(cycle) and not is_queueing:
+            deadlocks.append(Deadlock(uses, _doubt(contended, cycle, waits)))
+    return tuple(deadlocks)
 
 
 def _owner(who: Holder | Waiting) -> _Owner:
@@ -59,44 +59,77 @@ def _doubt_of_hold(primitive: Contended, holder: Holder) -> str:
     return ""
 
 
-def _doubt(contended: Sequence[Contended], nodes: set[_Node], waits: Iterable[Waiting]) -> str:
+def _doubt(contended: Sequence[Contended], cycle: set[_Node], waits: Iterable[Waiting]) -> str:
     """Return the first reason why a cycle may end by itself."""
-    primitives = [contended[index] for index in sorted(node for node in nodes if isinstance(node, int))]
-    of_holds = (_doubt_of_hold(each, holder) for each in primitives for holder in each.holders)
-    return next(filter(None, (*map(_doubt_of_wait, waits), *of_holds)), "a holder outside of the cycle may go on")
+    doubts = [_doubt_of_wait(waiting) for waiting in waits]
+    for primitive in _primitives_in(contended, cycle):
+        doubts += [_doubt_of_hold(primitive, holder) for holder in primitive.holders]
+    return next(filter(None, doubts), "a holder outside of the cycle may go on")
 
 
-def _stuck(contended: Sequence[Contended], *, is_strict: bool) -> dict[_Node, list[_Node]]:
+def _primitives_in(contended: Sequence[Contended], cycle: set[_Node]) -> list[Contended]:
+    return [contended[index] for index in sorted(node for node in cycle if isinstance(node, int))]
+
+
+def _counted_waits(primitive: Contended, *, is_strict: bool) -> list[tuple[Waiting, int]]:
+    """Return a primitive's waits, each with the amount it needs. If strict, omit those that may end anyway."""
+    if not is_strict:
+        return list(primitive.needs)
+    return [(waiting, amount) for waiting, amount in primitive.needs if not _doubt_of_wait(waiting)]
+
+
+class _Hold(NamedTuple):
+    """An amount that a caller holds of the primitive with this index."""
+
+    primitive: int
+    amount: int
+
+
+def _stuck_graph(contended: Sequence[Contended], *, is_strict: bool) -> dict[_Node, list[_Node]]:
     """Return the edges from each stuck caller to the primitives that it cannot get, and on to their stuck holders."""
-    #: For each primitive, how much each caller's wait still lacks.
+    # For each primitive, how much each caller's wait still lacks.
     lacking = [
-        {_owner(waiting): amount for waiting, amount in each.needs if not (is_strict and _doubt_of_wait(waiting))}
-        for each in contended
+        {_owner(waiting): amount for waiting, amount in _counted_waits(primitive, is_strict=is_strict)}
+        for primitive in contended
     ]
-    n_waits = Counter(owner for waits in lacking for owner in waits)
-    #: The grants that are taken to stay, by caller, and those that will be released; each as (primitive, amount).
-    kept: dict[_Owner, list[tuple[int, int]]] = defaultdict(list)
-    released: list[tuple[int, int]] = []
-    for index, each in enumerate(contended):
-        for holder in each.holders:
-            stays = n_waits[_owner(holder)] and not (is_strict and _doubt_of_hold(each, holder))
-            (kept[_owner(holder)] if stays else released).append((index, holder.depth))
-    while released:
-        index, amount = released.pop()
-        for owner in list(lacking[index]):
-            lacking[index][owner] -= amount
-            if lacking[index][owner] <= 0:
-                del lacking[index][owner]
-                n_waits[owner] -= 1
-                released += () if n_waits[owner] else kept.pop(owner, ())
+    waiting_callers = {owner for waits in lacking for owner in waits}
+    kept: dict[_Owner, list[_Hold]] = defaultdict(list)
+    released: list[_Hold] = []
+    for index, primitive in enumerate(contended):
+        for holder in primitive.holders:
+            may_end_by_itself = is_strict and _doubt_of_hold(primitive, holder)
+            if _owner(holder) in waiting_callers and not may_end_by_itself:
+                kept[_owner(holder)].append(_Hold(index, holder.depth))
+            else:
+                released.append(_Hold(index, holder.depth))
+    _reduce(lacking, kept, released)
     edges: dict[_Node, list[_Node]] = defaultdict(list)
     for index, waits in enumerate(lacking):
         for owner in waits:
             edges[owner].append(index)
-    for owner, grants in kept.items():
-        for index, _ in grants:
-            edges[index].append(owner)
+    for owner, holds in kept.items():
+        for hold in holds:
+            edges[hold.primitive].append(owner)
     return edges
+
+
+def _reduce(lacking: list[dict[_Owner, int]], kept: dict[_Owner, list[_Hold]], released: list[_Hold]) -> None:
+    """Grant the waits that ``released`` holds can satisfy. A caller with no wait left releases what it has ``kept``.
+
+    Afterwards ``lacking`` has only the waits, and ``kept`` only the holds, of callers that are stuck.
+    """
+    n_waits = Counter(owner for waits in lacking for owner in waits)
+    while released:
+        hold = released.pop()
+        waits = lacking[hold.primitive]
+        # Every waiter counts the whole amount: the one that gets it first would release it for the next.
+        for owner in list(waits):
+            waits[owner] -= hold.amount
+            if waits[owner] <= 0:
+                del waits[owner]
+                n_waits[owner] -= 1
+                if n_waits[owner] == 0:
+                    released += kept.pop(owner, [])
 
 
 def _cycles(edges: Mapping[_Node, list[_Node]]) -> Iterator[set[_Node]]:
@@ -115,23 +148,34 @@ def _cycles(edges: Mapping[_Node, list[_Node]]) -> Iterator[set[_Node]]:
 
 def _depth_first(edges: Mapping[_Node, list[_Node]], start: _Node, seen: set[_Node]) -> Iterator[_Node]:
     """Yield the nodes that ``start`` reaches and that are not yet in ``seen``, each after its successors."""
-    path = [] if start in seen else [(start, iter(edges.get(start, ())))]
+    if start in seen:
+        return
     seen.add(start)
+    # An explicit stack, since a chain of waits may be longer than Python's limit of recursion.
+    path = [(start, iter(edges.get(start, ())))]
     while path:
-        following = next((each for each in path[-1][1] if each not in seen), None)
+        node, successors = path[-1]
+        following = next((successor for successor in successors if successor not in seen), None)
         if following is None:
-            yield path.pop()[0]
+            path.pop()
+            yield node
         else:
             seen.add(following)
             path.append((following, iter(edges.get(following, ()))))
 
 
-def _uses(contended: Sequence[Contended], nodes: set[_Node], *, is_strict: bool) -> Iterator[ObjectUse]:
+def _uses(contended: Sequence[Contended], cycle: set[_Node], *, is_strict: bool) -> Iterator[ObjectUse]:
     """Yield the primitives of one cycle, each with its holders and waiters in that cycle."""
-    for index in sorted(node for node in nodes if isinstance(node, int)):
-        each = contended[index]
-        holders = tuple(holder for holder in each.holders if _owner(holder) in nodes)
-        waiting = tuple(
-            one for one, _ in each.needs if _owner(one) in nodes and not (is_strict and _doubt_of_wait(one))
+    for primitive in _primitives_in(contended, cycle):
+        holders = tuple(holder for holder in primitive.holders if _owner(holder) in cycle)
+        waits = _counted_waits(primitive, is_strict=is_strict)
+        waiters = tuple(waiting for waiting, _ in waits if _owner(waiting) in cycle)
+        yield ObjectUse(
+            object_id=primitive.object_id,
+            name=primitive.name,
+            class_name=primitive.class_name,
+            n_holders=len(holders),
+            n_waiting=len(waiters),
+            holders=holders,
+            waiting=waiters,
         )
-        yield ObjectUse(each.object_id, each.name, each.class_name, len(holders), len(waiting), holders, waiting)

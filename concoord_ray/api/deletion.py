@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import functools
+from functools import partial
 from typing import Any
 
 from concoord_ray.api.handle import Handle
@@ -34,29 +34,36 @@ def delete(
     its holder's release would reach the new object.
     """
     handle = handle_of(target, ensemble, namespace)
-    if handle.concoord_info().is_family and handle.concoord_ensemble_name() in handle.concoord_info().ensembles:
+    info = handle.concoord_info()
+    if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
         _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=bool(force))
         return
     if (object_id := present_id(handle)) is None:
         return
     try:
         deletion = Delete(object_id, bool(force), site=own_site())
-        handle.concoord_connection().client.call(deletion, about=handle.concoord_info())
+        handle.concoord_connection().client.call(deletion, about=info)
     except NoSuchObject:
-        if not handle.concoord_info().key_text:  # Otherwise the key's object has gone meanwhile.
+        if not info.key_text:  # Otherwise the key's object has gone meanwhile.
             raise
 
 
-def _delete_shards(family: ObjectInfo, own: str, *, force: bool) -> None:
-    """Close all shards of a family, and only then free its name. That in ``own`` goes last, for a repeat to find."""
+def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> None:
+    """Delete a family in several ensembles, in three rounds, so that an interrupted deletion can be repeated."""
 
-    def send(name: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
+    def delete_shard(ensemble: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
-            connection, info = ask(name, Lookup(family.name or ""))
-            if info.ensembles == family.ensembles and (is_trial or keeps_name or info.is_closed):
-                connection.client.call(Delete(info.object_id, force, is_trial, keeps_name, own_site()))
+            connection, shard = ask(ensemble, Lookup(family.name or ""))
+            is_same_family = shard.ensembles == family.ensembles
+            # In the last round, a shard that is not closed has been created since, and stays.
+            if is_same_family and (is_trial or keeps_name or shard.is_closed):
+                deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=own_site())
+                connection.client.call(deletion)
 
-    what = f"delete() of {family.name!r}"
-    in_each(f"{what} has changed nothing: its check", family.ensembles, functools.partial(send, is_trial=True))
-    in_each(what, family.ensembles, functools.partial(send, keeps_name=True))
-    in_each(what, family.ensembles, send, last=own)
+    action = f"delete() of {family.name!r}"
+    # Find out whether a shard would refuse, before any has changed.
+    in_each(f"{action} has changed nothing: its check", family.ensembles, partial(delete_shard, is_trial=True))
+    # Close every shard, which deletes the objects of its keys. The name stays taken.
+    in_each(action, family.ensembles, partial(delete_shard, keeps_name=True))
+    # Free the name. The handle's own ensemble goes last, so that a repeat still finds the family there.
+    in_each(action, family.ensembles, delete_shard, last=own_ensemble)

@@ -1,8 +1,8 @@
 """Check, when a class is decorated, for code that would make its replicas differ.
 
 A method that reads a file or asks for its process id leaves another state on each replica, and that shows only later.
-So ``check`` goes through the names that the methods use, such as ``os.getpid``, and looks up what they stand for in a
-table of rules. It follows the names of the user's own functions and classes.
+So the check goes through the names that the methods use, such as ``os.getpid`` (``api.determinism_scan``), and looks up
+what they stand for in a table (``api.determinism_rules``). It follows the user's own functions and classes.
 
 **Certain errors are refused** (``NotDeterministic``): threads, files, sockets and Ray. **Possible errors cause a
 warning** (``NondeterminismWarning``): ``id``, and changes of globals or of a library's settings.
@@ -33,7 +33,7 @@ from concoord_ray.runtime.methods import functions, guard_of, static
 
 logger = logging.getLogger(__name__)
 
-#: The modes of ``check``: "refuse" raises for definite errors and warns of possible ones, "warn" warns of both, and
+#: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and
 #: "ignore" skips the check.
 Determinism = Literal["refuse", "warn", "ignore"]
 
@@ -52,7 +52,7 @@ class NondeterminismWarning(UserWarning):
     """A replicated method may behave differently on each replica."""
 
 
-def check(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
+def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
     """Check that the methods of a class are deterministic. ``methods`` comes from ``runtime.methods.method_flags``.
 
     Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.

@@ -22,7 +22,7 @@ from concoord_ray.errors import CallTimeout, ConfigurationError
 
 logger = logging.getLogger(__name__)
 
-_LOOK_AGAIN_S = 0.1
+_LOOK_AGAIN_S = 0.2
 #: The shortest prefix of a node's id that is accepted as a name for the node.
 _LEAST_ID = 4
 #: How long a drain that has spent its timeout on holders then waits for the release.
@@ -39,22 +39,24 @@ def find_node(text: str | None) -> str:
     """
     nodes = ray_nodes.alive_nodes()
 
-    def named(name: str) -> list[str]:
+    def nodes_called(name: str) -> list[str]:
         keys = ("NodeManagerAddress", "NodeManagerHostname", "NodeName")
-        return [node_id for node_id, node in nodes.items() if name in (node[key] for key in keys)]
+        return [node_id for node_id, node in nodes.items() if any(node[key] == name for key in keys)]
 
     if text is None:  # Ray's own "this node" is the head for a driver on a machine without a node.
         text = socket.gethostname()
-        found = named(socket.gethostname())
-        if len(found) > 1:
-            found = named(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+        matches = nodes_called(text)
+        if len(matches) > 1:
+            matches = nodes_called(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
     else:
-        found = named(text) or [node_id for node_id in nodes if len(text) >= _LEAST_ID and node_id.startswith(text)]
-    if len(found) != 1:
-        listed = ", ".join(f"{node_id[:8]} ({nodes[node_id]['NodeManagerAddress']})" for node_id in found or nodes)
-        what = "several nodes" if found else "no live node"
-        raise ConfigurationError(f"{text!r} names {what} of this Ray cluster. Give one of these ids: {listed}.")
-    return found[0]
+        matches = nodes_called(text)
+        if not matches and len(text) >= _LEAST_ID:
+            matches = [node_id for node_id in nodes if node_id.startswith(text)]
+    if len(matches) != 1:
+        listed = ", ".join(f"{node_id[:8]} ({nodes[node_id]['NodeManagerAddress']})" for node_id in matches or nodes)
+        how_many = "several nodes" if matches else "no live node"
+        raise ConfigurationError(f"{text!r} names {how_many} of this Ray cluster. Give one of these ids: {listed}.")
+    return matches[0]
 
 
 def drain(node_id: str, timeout_s: float) -> None:
@@ -76,25 +78,31 @@ def drain(node_id: str, timeout_s: float) -> None:
 
 
 def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
-    held = ""
+    """Wait until one ensemble can do without a node. Meanwhile, log the holders that keep it from handing over."""
+    holders = ""
     tell_at_s = 0.0
-    while (run := gcs.find_record(name).run) is not None and (why := _why_needed(run, node_id)):
+    while (run := gcs.find_record(name).run) is not None:
+        reason = _why_needed(run, node_id)
+        if not reason:
+            break
         now_s = time.monotonic()
-        held = run.obstacle if run.waits_for == Reason.HOLDERS else held
-        if run.waits_for == Reason.HOLDERS and now_s >= tell_at_s:
-            logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, held)
-            tell_at_s = now_s + _TELL_OF_HOLDERS_S
-        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if held else 0.0):
+        if run.waits_for == Reason.HOLDERS:
+            holders = run.obstacle
+            if now_s >= tell_at_s:
+                logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, holders)
+                tell_at_s = now_s + _TELL_OF_HOLDERS_S
+        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if holders else 0.0):
             raise CallTimeout(
-                f"The ensemble {name!r} still needs node {node_id[:8]}: {why}. The drain continues; to cancel it: "
+                f"The ensemble {name!r} still needs node {node_id[:8]}: {reason}. The drain continues; to cancel it: "
                 f"concoord drain --undo {node_id[:8]}"
             )
-        time.sleep(2 * _LOOK_AGAIN_S)
-    if held and time.monotonic() > until_s:
-        logger.warning("%r has released its archive; these holds end with their leases. %s", name, held)
+        time.sleep(_LOOK_AGAIN_S)
+    if holders and time.monotonic() > until_s:
+        logger.warning("%r has released its archive; these holds end with their leases. %s", name, holders)
 
 
 def _why_needed(run: Run, node_id: str) -> str:
+    """Return why a run still needs a node, or "" if it does not."""
     plan = run.plan
     if run.phase is Phase.ENDING:
         return ""
@@ -106,5 +114,5 @@ def _why_needed(run: Run, node_id: str) -> str:
         return ""
     layout = gcs.find_layout(plan)
     reports = member_requests.describe(plan, layout.members(plan.config)).reports
-    why = placement.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
-    return why or ("former members are being stopped" if has_former_members(plan) else "")
+    reason = placement.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
+    return reason or ("former members are being stopped" if has_former_members(plan) else "")

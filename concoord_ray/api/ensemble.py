@@ -87,9 +87,11 @@ class Ensemble:
 
         Raises ConfigurationError if no ensemble with this ``id`` runs.
         """
-        if (found := status(self.name)).id != self.id and self._own_plan() is None:
+        current = status(self.name)
+        # The id of this object's own run can change too: a guest goes on to a new ensemble if the owner is lost.
+        if current.id != self.id and self._own_plan() is None:
             raise shut_down_error(self.name)
-        return found
+        return current
 
     def resize(
         self, *, replicas: int | None = None, acceptors: int | None = None, timeout_s: float = 120.0
@@ -200,7 +202,7 @@ def init(
     settings.update(storage=storage, archive=archive, runtime_env=runtime_env, ports=ports)
     if takeover is not None and type(takeover) is not bool:
         raise ConfigurationError(f"takeover={takeover!r}: give True or False.")
-    desired = None if takeover is None else DesiredState.STAND_BY if takeover else DesiredState.CALL
+    desired = {None: None, True: DesiredState.STAND_BY, False: DesiredState.CALL}[takeover]
     return start_or_attach(or_default(name), settings, {}, timeout_s, desired)
 
 
@@ -268,6 +270,7 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
 
 
 def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
+    """Stop the run with this plan, wherever it runs."""
     if (local := stand_in()) is not None:
         local.stop(plan.name)
         return
@@ -312,17 +315,17 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
 
     If there is no such ensemble, start it with the settings in the ``CONCOORD_*`` environment variables.
     """
-    found = find_connection(ensemble)
-    if found is None and not ray.is_initialized():
+    connection = find_connection(ensemble)
+    if connection is None and not ray.is_initialized():
         ray.init()  # The cluster that this connects to may have the ensemble.
-        found = find_connection(ensemble)
-    if found is None:
+        connection = find_connection(ensemble)
+    if connection is None:
         check_implicit_start(ensemble)
         if (relay := find_relay()) is not None:
             relay.run(check_implicit_start, ensemble)
         init(ensemble)
-        found = connection_to(ensemble)
-    return found
+        connection = connection_to(ensemble)
+    return connection
 
 
 def has_ray() -> bool:
@@ -332,7 +335,7 @@ def has_ray() -> bool:
 
 @contextmanager
 def advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
-    """Say what to do if the block's class needs a library that the members of another cluster lack."""
+    """Add advice to an ImportError of the block, if the members that lack the library are another cluster's."""
     try:
         yield
     except ImportError as error:

@@ -1,4 +1,4 @@
-"""Gather an ensemble's status from its members' reports."""
+"""Gather an ensemble's status from its members' reports. ``api.status_warnings`` words its warnings and notes."""
 
 from __future__ import annotations
 
@@ -8,18 +8,13 @@ from dataclasses import dataclass
 
 from concoord_ray.api.closed_ports import closed_port_warnings, find_unreached
 from concoord_ray.api.status_warnings import (
-    archive_notes,
-    clock_notes,
     divergence_texts,
-    memory_warnings,
+    member_notes,
+    member_warnings,
     notes_on_ray,
-    release_warnings,
-    slow_link_notes,
-    slow_method_notes,
-    stall_warnings,
+    run_notes,
     starvation_notes,
 )
-from concoord_ray.archive.ownership import Reason
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import connection_to, find_relay
 from concoord_ray.cluster import archive_requests, gcs, member_requests, named_actors, placement, ray_nodes
@@ -135,7 +130,7 @@ class EnsembleStatus:
     def has_quorum(self) -> bool:
         """Whether a majority of the view's acceptors is alive."""
         voters = len(self.acceptors) if self.voters is None else self.voters
-        return 2 * sum(a.alive and a.in_view for a in self.acceptors) > voters
+        return 2 * sum(acceptor.alive and acceptor.in_view for acceptor in self.acceptors) > voters
 
     @property
     def is_healthy(self) -> bool:
@@ -157,21 +152,17 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     starved = [] if run is None else starvation_notes(run, nodes)
     timeout_s = _STARVED_TIMEOUT_S if starved else member_requests.DESCRIBE_TIMEOUT_S
     reports, faults = member_requests.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
-    replicas = [member for member in layout.members(plan.config) if member[0] is Role.REPLICA]
-    is_any_silent = any(member not in reports and member not in faults for member in replicas)
+    replicas = [(role, index) for role, index in layout.members(plan.config) if role is Role.REPLICA]
+    is_any_silent = any(replica not in reports and replica not in faults for replica in replicas)
     if is_any_silent and not any(report.is_leader for report in reports.values()):  # The leader may just be late.
         reports |= member_requests.find_leader(plan, replicas, _LATE_LEADER_S)
-    own = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
-    own = dataclasses.replace(
-        own, warnings=(*closed_port_warnings(find_unreached(plan, reports.values())), *own.warnings)
-    )
+    status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
+    closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
+    status = dataclasses.replace(status, warnings=(*closed_ports, *status.warnings))
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
-        own = _status_of_guest(run, own)
-    elif run is not None and run.obstacle and run.waits_for != Reason.WRITER:  # That has its own note.
-        own = dataclasses.replace(own, notes=(*own.notes, run.obstacle))
-    way_back = [run.way_back] if run is not None and run.way_back else []
-    return dataclasses.replace(own, notes=(*own.notes, *way_back, *starved, *notes_on_ray()))
+        status = _status_of_guest(run, status)
+    return dataclasses.replace(status, notes=(*status.notes, *run_notes(run), *starved, *notes_on_ray()))
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
@@ -179,11 +170,11 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
     plan = run.plan
     messenger = connection_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.messenger
     until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
-    while not (directory := messenger.listed).members and time.monotonic() < until_s:
+    while not messenger.listed.members and time.monotonic() < until_s:
         time.sleep(_LOOK_AGAIN_S)
-    status = _status_of(plan, placement.observed_in(directory), {}, [])
+    status = _status_of(plan, placement.observed_in(messenger.listed), faults={}, gateways=[])
     waiting = (*own.acceptors, *own.replicas, *own.registries) if run.has_members else ()
-    absent = ", ".join(f"{each.role} {each.index}" for each in waiting if not each.alive)
+    absent = ", ".join(f"{member.role} {member.index}" for member in waiting if not member.alive)
     warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
     part = "takes over after it" if run.has_members else "is only a client"
     note = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {part}."
@@ -193,80 +184,79 @@ def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
 
 
 def _status_of(
-    plan: Plan, seen: Observed, faults: dict[named_actors.Key, str], found: list[named_actors.Key]
+    plan: Plan, observed: Observed, faults: dict[named_actors.Key, str], gateways: list[named_actors.Key]
 ) -> EnsembleStatus:
-    """Return the status that follows from members' reports and faults. ``found`` are the gateways."""
-    nodes = [str(node) for _, node in found]
-    members = seen.layout.members(seen.config)
-    reports = seen.reports
-    views = [report.view for key, report in reports.items() if key[0] is Role.REPLICA and report.view is not None]
-    tried_last = max(reports.values(), key=lambda report: report.tried_slot, default=None)
-    furthest = max(reports.values(), key=lambda report: (report.is_leader, report.applied_slot), default=None)
-    unsaved = None if tried_last is None else tried_last.unsaved or None
-    view = max(views, key=lambda view: view.epoch, default=None) or gcs.find_view(plan)
-    statuses = [
-        _member_status(
-            role,
-            index,
-            reports.get((role, index)),
-            view,
-            fault=unsaved if role is Role.REPLICA and (role, index) in reports else faults.get((role, index)),
-        )
-        for role, index in members
-    ]
-
-    def of(role: Role) -> tuple[MemberStatus, ...]:
-        return tuple(status for status in statuses if status.role == role.value)
-
-    replicas = of(Role.REPLICA)
-    gateways = []
-    for node in nodes:
-        report = reports.get((Role.GATEWAY, node))
-        fault = faults.get((Role.GATEWAY, node))
-        gateways.append(_member_status(Role.GATEWAY, gateway_index(node), report, view, node, fault))
+    """Return the status that follows from the members' reports, and from the faults of those that cannot report."""
+    reports = observed.reports.values()
+    view = _newest_view(plan, observed)
+    members = _member_statuses(observed, faults, view)
+    replicas = _with_role(members, Role.REPLICA)
+    # The leader speaks for the replicated state. Without one, the replica that has applied the most does.
+    furthest = max(reports, key=lambda report: (report.is_leader, report.applied_slot), default=None)
     load = (furthest and furthest.load) or ExecutorLoad()
-    archive = archive_requests.best_report(reports.values())
-    has_ended = archive is not None and archive.is_ending
+    archive = archive_requests.best_report(reports)
+    has_ended = archive is not None and archive.is_ending  # Then its leader serves no calls.
+    near_limits = limit_warnings(reports, plan.config)
+    drifting = divergence_texts(furthest, are_warnings=True)
+    tolerance = observed.tolerance()
     return EnsembleStatus(
         name=plan.name,
         id=plan.ensemble,
         epoch=-1 if view is None else view.epoch,
         leader=next((replica for replica in replicas if replica.is_leader and not has_ended), None),
         replicas=replicas,
-        acceptors=of(Role.ACCEPTOR),
-        registries=of(Role.REGISTRY),
-        gateways=tuple(gateways),
+        acceptors=_with_role(members, Role.ACCEPTOR),
+        registries=_with_role(members, Role.REGISTRY),
+        gateways=tuple(_gateway_status(str(node), observed, faults) for _, node in gateways),
         voters=None if view is None else len(view.acceptors),
         quarantined=() if furthest is None else furthest.quarantined,
-        tolerates_node_failures=max(0, seen.tolerance().nodes),
-        tolerates_domain_failures=max(0, seen.tolerance().domains) if seen.config.failure_domain else None,
-        warnings=(
-            *placement.warnings_of(seen),
-            *memory_warnings(reports.values()),
-            *stall_warnings(reports.values()),
-            *release_warnings(reports.values()),
-            *(near_limits := limit_warnings(reports.values(), plan.config)),
-            *(drifting := divergence_texts(furthest, are_warnings=True)),
-        ),
-        stays_on_head=seen.stays_on_head,
-        nodes_kept_alive=tuple(seen.nodes_kept_alive),
-        notes=(
-            *placement.notes_of(seen),
-            *slow_method_notes(load),
-            *archive_notes(archive),
-            *divergence_texts(furthest, are_warnings=False),
-            *clock_notes(reports.values()),
-            *dict.fromkeys(text for report in reports.values() for text in report.pickling_warnings),
-            *slow_link_notes(reports.values()),
-        ),
+        tolerates_node_failures=max(0, tolerance.nodes),
+        tolerates_domain_failures=max(0, tolerance.domains) if observed.config.failure_domain else None,
+        warnings=(*member_warnings(observed), *near_limits, *drifting),
+        stays_on_head=observed.stays_on_head,
+        nodes_kept_alive=tuple(observed.nodes_kept_alive),
+        notes=member_notes(observed, furthest, load, archive),
         load=load,
         near_limits=near_limits,
         drifting=drifting,
-        sizes=max((each.sizes for each in reports.values()), key=lambda each: each.at_s, default=Sizes()),
+        sizes=max((report.sizes for report in reports), key=lambda sizes: sizes.at_s, default=Sizes()),
         archive_lag_s=None if archive is None else archive.lag_s,
         release=None if furthest is None else furthest.release,
         callers={} if furthest is None else furthest.callers,
     )
+
+
+def _newest_view(plan: Plan, observed: Observed) -> View | None:
+    """Return the newest view that a replica reports, or else the one in the GCS."""
+    views = [
+        report.view
+        for (role, _), report in observed.reports.items()
+        if role is Role.REPLICA and report.view is not None
+    ]
+    return max(views, key=lambda view: view.epoch, default=None) or gcs.find_view(plan)
+
+
+def _member_statuses(observed: Observed, faults: dict[named_actors.Key, str], view: View | None) -> list[MemberStatus]:
+    """Return the status of each acceptor, replica and registry of the layout."""
+    # All replicas have the same objects. So the latest attempt at a snapshot tells what none of them can save.
+    latest_attempt = max(observed.reports.values(), key=lambda report: report.tried_slot, default=None)
+    unsaved = None if latest_attempt is None else latest_attempt.unsaved or None
+    statuses = []
+    for role, index in observed.layout.members(observed.config):
+        report = observed.reports.get((role, index))
+        fault = unsaved if role is Role.REPLICA and report is not None else faults.get((role, index))
+        statuses.append(_member_status(role, index, report, view, fault=fault))
+    return statuses
+
+
+def _gateway_status(node_id: str, observed: Observed, faults: dict[named_actors.Key, str]) -> MemberStatus:
+    key = Role.GATEWAY, node_id
+    report = observed.reports.get(key)
+    return _member_status(Role.GATEWAY, gateway_index(node_id), report, None, node_id=node_id, fault=faults.get(key))
+
+
+def _with_role(members: list[MemberStatus], role: Role) -> tuple[MemberStatus, ...]:
+    return tuple(member for member in members if member.role == role.value)
 
 
 def _member_status(
@@ -274,40 +264,52 @@ def _member_status(
     index: int,
     report: MemberReport | None,
     view: View | None,
-    node: str | None = None,
+    *,
+    node_id: str | None = None,
     fault: str | None = None,
 ) -> MemberStatus:
-    named = _named(role, index, view)
+    """Return one member's status from its report, or from the view and ``node_id`` if it has not answered."""
+    incarnation_in_view = _incarnation_in_view(role, index, view)
+    is_index_in_view = _is_index_in_view(role, index, view)
     if report is None:
-        is_in = _is_in(role, index, view)
-        return MemberStatus(role.value, index, named, node, None, None, alive=False, in_view=is_in, fault=fault)
-    is_replica = role is Role.REPLICA
+        return MemberStatus(
+            role=role.value,
+            index=index,
+            incarnation=incarnation_in_view,
+            node_id=node_id,
+            pid=None,
+            address=None,
+            alive=False,
+            in_view=is_index_in_view,
+            fault=fault,
+        )
     return MemberStatus(
-        role.value,
-        index,
-        report.member.incarnation,
-        report.node_id,
-        report.pid,
-        report.address,
+        role=role.value,
+        index=index,
+        incarnation=report.member.incarnation,
+        node_id=report.node_id,
+        pid=report.pid,
+        address=report.address,
         alive=True,
-        in_view=_is_in(role, index, view) and named in (None, report.member.incarnation),
-        applied_slot=report.applied_slot if is_replica else None,
+        # An acceptor that has restarted without its data has the same index, and is not the one in the view.
+        in_view=is_index_in_view and incarnation_in_view in (None, report.member.incarnation),
+        applied_slot=report.applied_slot if role is Role.REPLICA else None,
         is_leader=report.is_leader,
         executing=report.executing or None,
         fault=report.stopped or fault,
     )
 
 
-def _named(role: Role, index: int, view: View | None) -> int | None:
+def _incarnation_in_view(role: Role, index: int, view: View | None) -> int | None:
     """Return the incarnation of acceptor ``index`` in ``view``; None if it is not in the view, or for other roles."""
     acceptors = view.acceptors if view is not None and role is Role.ACCEPTOR else ()
     return next((member.incarnation for member in acceptors if member.index == index), None)
 
 
-def _is_in(role: Role, index: int, view: View | None) -> bool:
+def _is_index_in_view(role: Role, index: int, view: View | None) -> bool:
     if role is Role.REPLICA:
         return view is not None and index in view.replicas
-    return _named(role, index, view) is not None
+    return _incarnation_in_view(role, index, view) is not None
 
 
 def await_answer(client: Client, timeout_s: float) -> None:

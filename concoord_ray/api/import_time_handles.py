@@ -44,7 +44,7 @@ def being_imported() -> ModuleType | None:
 def remember(handle: Handle[Any], module: ModuleType, create: Callable[[], Any], *, names_ensemble: bool) -> None:
     """Remember how a module's handle was created, for as long as the handle exists."""
     key = id(handle)
-    handles = _handles
+    handles = _handles  # The callback may run at exit, after this module's globals have been cleared.
     weak = weakref.ref(handle, lambda _: handles.pop(key, None))
     handles[key] = _ModuleHandle(weak, module, create, names_ensemble)
 
@@ -56,10 +56,10 @@ def created_again(*, in_every_ensemble: bool) -> Iterator[None]:
     Unless ``in_every_ensemble`` is set, handles that were created with an explicit ``ensemble=`` are left alone.
     """
     with contextlib.ExitStack() as undo:
-        for each in _handles.copy().values():
-            handle = each.handle()
-            is_imported = sys.modules.get(each.module.__name__) is each.module
-            if handle is not None and is_imported and (in_every_ensemble or not each.names_ensemble):
+        for remembered in _handles.copy().values():
+            handle = remembered.handle()
+            is_imported = sys.modules.get(remembered.module.__name__) is remembered.module
+            if handle is not None and is_imported and (in_every_ensemble or not remembered.names_ensemble):
                 undo.callback(handle.concoord_become, handle.__copy__())
-                handle.concoord_become(each.create())
+                handle.concoord_become(remembered.create())
         yield

@@ -10,7 +10,7 @@ from concoord_ray.api.names import checked_object_name, or_default
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.client_on_ray.ensemble_connection import ask
 from concoord_ray.protocol.commands import DescribeObject, ListUses, ListWaits, ObjectInfo
-from concoord_ray.protocol.reports import ObjectReport, Uses, decode_report, decode_uses, decode_wait_graph
+from concoord_ray.protocol.reports import ObjectReport, Uses, WaitGraph, decode_report, decode_uses, decode_wait_graph
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
@@ -23,7 +23,7 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
     uses = all_uses(reader_of(ensemble), ListUses(checked_positive(limit)), decode_uses)
     if not uses.n_waiting:
         return uses
-    graph = decode_wait_graph(ask(or_default(ensemble), ListWaits())[1])
+    graph = _read_wait_graph(ensemble)
     return dataclasses.replace(
         uses, deadlocks=find_deadlocks(graph.contended), may_miss_deadlocks=not graph.is_complete
     )
@@ -35,11 +35,25 @@ def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -
     In place of a name it takes an id, as ``concoord ls --all`` shows them. The object's ``__repr__`` runs on the
     leader, as a ``@readonly`` method does. Raises NoSuchObject if there is no such object. Linearizable, safe to retry.
     """
-    name, object_id = ("", checked_positive(name)) if type(name) is int else (checked_object_name(name), 0)
+    if type(name) is int:
+        object_id = checked_positive(name)
+        name = ""
+    else:
+        object_id = 0
+        name = checked_object_name(name)
     question = DescribeObject(name, checked_positive(limit), object_id)
-    report = decode_report(ask(or_default(ensemble), question, about=ObjectInfo(object_id, name, "", {}))[1])
-    if not report.use.n_holders:
+    _, answer = ask(or_default(ensemble), question, about=ObjectInfo(object_id, name, class_name="", methods={}))
+    report = decode_report(answer)
+    if not report.use.n_holders:  # Then nobody waits for a holder of this object.
         return report
-    found = find_deadlocks(decode_wait_graph(ask(or_default(ensemble), ListWaits())[1]).contended)
-    own = (each for each in found if any(use.object_id == report.info.object_id for use in each.objects))
-    return dataclasses.replace(report, deadlocks=tuple(own))
+    deadlocks = tuple(
+        deadlock
+        for deadlock in find_deadlocks(_read_wait_graph(ensemble).contended)
+        if any(use.object_id == report.info.object_id for use in deadlock.objects)
+    )
+    return dataclasses.replace(report, deadlocks=deadlocks)
+
+
+def _read_wait_graph(ensemble: str | None) -> WaitGraph:
+    _, answer = ask(or_default(ensemble), ListWaits())
+    return decode_wait_graph(answer)

@@ -10,7 +10,7 @@ import msgspec
 
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix, or_default
-from concoord_ray.api.spread_families import linked
+from concoord_ray.api.spread_families import link_shards
 from concoord_ray.client.pagination import list_all
 from concoord_ray.client_on_ray.ensemble_connection import ask, ask_any
 from concoord_ray.errors import ConfigurationError, NoSuchObject
@@ -36,15 +36,18 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
     the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
     ``cls``.
     """
-    cls = get_origin(cls) or cls
+    cls = get_origin(cls) or cls  # As in ``Queue[int]``.
     if cls is not None and not isinstance(cls, type):
         raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
-    of_class = cast("Any", cls).options().chosen if cls and isinstance(vars(cls).get("options"), OnClass) else {}
-    name = full_name(name, namespace or of_class.get("namespace"))
-    connection, info = ask_any(ensembles_in(ensemble or of_class.get("ensemble")), Lookup(name))
-    if cls and cls.__name__ != info.class_name and not method_flags(cls).keys() <= info.methods.keys():
+    is_decorated = cls is not None and isinstance(vars(cls).get("options"), OnClass)
+    class_options = cast("Any", cls).options().chosen if is_decorated else {}
+    name = full_name(name, namespace or class_options.get("namespace"))
+    connection, info = ask_any(ensembles_in(ensemble or class_options.get("ensemble")), Lookup(name))
+    if cls is not None and cls.__name__ != info.class_name and method_flags(cls).keys() - info.methods.keys():
         raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
-    return Handle(connection.plan.name, connection.plan.ensemble, info if info.shards else linked(info))
+    if not info.shards:  # The creator of a family in several ensembles may have died before it linked the shards.
+        info = link_shards(info)
+    return Handle(connection.plan.name, connection.plan.ensemble, info)
 
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
@@ -63,8 +66,8 @@ def present_id(handle: Handle[Any]) -> int | None:
         return info.object_id
     handle.concoord_look_up()  # Raises NoSuchObject if the family was deleted.
     with contextlib.suppress(NoSuchObject):
-        found: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
-        return found.object_id if found.family == info.family else None
+        present: ObjectInfo = client.call(Lookup(info.name or ""), readonly=True, about=info)
+        return present.object_id if present.family == info.family else None
     return None
 
 
@@ -74,14 +77,14 @@ def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -
     The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
     """
     prefix = name_prefix(namespace)
-    found = list_all(reader_of(ensemble), ListObjects())
-    return [name.removeprefix(prefix) for _, name in found if name.startswith(prefix)]
+    listed = list_all(reader_of(ensemble), ListObjects())
+    return [name.removeprefix(prefix) for _, name in listed if name.startswith(prefix)]
 
 
 def list_details(ensemble: str | None = None) -> list[ListedObject]:
     """Return a row for every object, with or without a name, in order of creation."""
-    found = list_all(reader_of(ensemble), ListObjects(unnamed=True, details=True))
-    return [msgspec.convert(row, ListedObject) for _, row in found]
+    listed = list_all(reader_of(ensemble), ListObjects(unnamed=True, details=True))
+    return [msgspec.convert(row, ListedObject) for _, row in listed]
 
 
 def reader_of(ensemble: str | None) -> Callable[[Command], Any]:

@@ -22,8 +22,10 @@ def or_default(name: str | None = None) -> str:
     """Return ``name``, or the name of the default ensemble if ``name`` is None."""
     if name is not None:
         return name
-    of_job = _find_job_default() if is_worker() and not is_forked() and _may_be_in_test() else None
-    return of_job or os.environ.get(variable_of("ensemble")) or "default"
+    # A worker does not see the environment that a test has set in its driver, so the fixtures also tell the GCS.
+    asks_gcs = is_worker() and not is_forked() and _may_be_in_test()
+    test_ensemble = _find_job_default() if asks_gcs else None
+    return test_ensemble or os.environ.get(variable_of("ensemble")) or "default"
 
 
 def _find_job_default() -> str | None:
@@ -33,6 +35,7 @@ def _find_job_default() -> str | None:
 
 @functools.cache
 def _may_be_in_test() -> bool:
+    """Return whether this worker may run a test's tasks. The cache spares all others a question to the GCS per call."""
     return "PYTEST_VERSION" in os.environ or _find_job_default() is not None
 
 
@@ -40,11 +43,12 @@ def ensembles_in(option: Any) -> tuple[str, ...]:
     """Return the names in the option ``ensemble``, which may be None, a name or a list. Raises ConfigurationError."""
     if option is None or isinstance(option, str):
         return (or_default(option),)
-    for name in option if isinstance(option, Sequence) else ():
-        check_name(name)
-    if not isinstance(option, Sequence) or not 0 < len(option) == len(set(option)):
-        raise ConfigurationError(f"ensemble={option!r}: give a name, or a list of different names.")
-    return tuple(option)
+    if isinstance(option, Sequence):
+        for name in option:
+            check_name(name)
+        if len(option) > 0 and len(set(option)) == len(option):
+            return tuple(option)
+    raise ConfigurationError(f"ensemble={option!r}: give a name, or a list of different names.")
 
 
 def check_name(name: Any) -> None:
@@ -56,9 +60,11 @@ def check_name(name: Any) -> None:
 
 def name_prefix(namespace: Any) -> str:
     """Return the prefix of the full names in a namespace, "namespace/". Raises ConfigurationError."""
-    if namespace is not None and (not isinstance(namespace, str) or not namespace or "/" in namespace):
+    if namespace is None:
+        return ""
+    if not isinstance(namespace, str) or not namespace or "/" in namespace:
         raise ConfigurationError(f"namespace={namespace!r}: give a string that is not empty and has no '/', or None.")
-    return "" if namespace is None else checked_object_name(f"{namespace}/")
+    return checked_object_name(f"{namespace}/")
 
 
 def full_name(name: Any, namespace: Any) -> str:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
+from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -104,64 +105,93 @@ def recover(
     same machine finds it.
     """
     check_has_members("recover()")
-    check_name(name := or_default(name))
+    name = or_default(name)
+    check_name(name)
     given = with_environment(settings)
     wall_ns = checked_time(at)
     if not ray.is_initialized():
         ray.init()
     ray_nodes.check_is_in_cluster("recover()")
     until_s = time.monotonic() + timeout_s
-
-    # Choose the state.
     gcs.check_own_release(name, "recover()")
     old = gcs.find_plan(name)
     if source is None and at is not None:
         source = own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
     is_healthy = old is not None and _is_healthy(old)
     if source is not None:
-        last = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
+        state = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
     elif old is None:
-        last = state_on_disks(name, given.get("storage", ""), force=force)
+        state = state_on_disks(name, given.get("storage", ""), force=force)
     elif is_healthy:
         raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
     else:
-        last = furthest_state(old, until_s)
-    config = msgspec.structs.replace((old.config if old is not None else last.saved.config) or config_of(), **given)
-    await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
-    on_disks, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
-    if source is None and config.archive:
-        last = archive_if_further(name, config.archive, last, on_disks if old is None else old.generation, progress)
-    check_kept_calls(last.saved, last.origin)
-    undone = "" if old is None or source is None else _describe_loss(old, last.saved)
+        state = furthest_state(old, until_s)
+    return _recover_from(
+        state, name, old, given, until_s, progress, has_source=source is not None, is_healthy=is_healthy
+    )
 
-    # Replace the old ensemble. Up to here nothing has changed.
-    plan = _new_plan(name, config, old, last, on_disks, replaced)
+
+def _recover_from(
+    state: RecoveredState,
+    name: str,
+    old: Plan | None,
+    given: Mapping[str, Any],
+    until_s: float,
+    progress: OnProgress,
+    *,
+    has_source: bool,
+    is_healthy: bool,
+) -> Ensemble:
+    """Replace the ``old`` ensemble, if any, by a new one that begins with ``state`` and the ``given`` settings.
+
+    Unless the user has named the source, the archive's state is taken instead if it is further.
+    """
+    earlier_config = state.saved.config if old is None else old.config
+    config = msgspec.structs.replace(earlier_config or config_of(), **given)
+    await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
+    disks_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
+    if config.archive and not has_source:
+        generation = disks_generation if old is None else old.generation
+        state = archive_if_further(name, config.archive, state, generation, progress)
+    check_kept_calls(state.saved, state.origin)
+    loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
+
+    # Up to here nothing has changed.
+    plan = _new_plan(name, config, old, state, disks_generation, replaced)
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
     with naming_rescue_directory(plan):
-        state = _take_over(run, old, last.saved, until_s, progress)
+        restored = _replace_ensemble(run, old, state.saved, until_s, progress)
 
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
-    logger.warning(text, name, last.origin, state.end, undone)
-    if last.archived is not None and not config.archive:
+    logger.warning(text, name, state.origin, restored.end, loss)
+    if state.archived is not None and not config.archive:
         logger.warning("%r writes to no archive, because recover() was given no archive=.", name)
     return Ensemble(plan)
 
 
 def _new_plan(
-    name: str, config: Config, old: Plan | None, last: RecoveredState, on_disks: int, replaced: tuple[str, ...]
+    name: str, config: Config, old: Plan | None, state: RecoveredState, disks_generation: int, replaced: tuple[str, ...]
 ) -> Plan:
     """Return the plan of a recovered ensemble, after rescuing its state if stopping ``old`` would destroy that.
 
-    ``replaced`` are the ensembles whose data are on the nodes' disks, and ``on_disks`` is their highest generation.
+    ``replaced`` are the ensembles whose data are on the nodes' disks, and ``disks_generation`` is their highest.
     """
-    others = (0 if each is None else each.generation for each in (old, last.archived))
-    generation = next_generation(time.time(), (on_disks, *others), _last_token(old, last.saved))
-    rescued = rescue(old, last.saved) if old is not None and last.needs_rescue else last.file
-    ensemble = recovered_id(last.saved.ensemble, secrets.token_hex(16))
-    secret = run_plan.new_secret()
-    return Plan(name, ensemble, secret, config, generation, rescued=rescued, replaced=replaced, is_first=False)
+    # Fencing tokens count up from the generation, so it must exceed all that any earlier run may have given out.
+    earlier = [0 if run is None else run.generation for run in (old, state.archived)]
+    generation = next_generation(time.time(), (disks_generation, *earlier), _last_token(old, state.saved))
+    rescued = rescue(old, state.saved) if old is not None and state.needs_rescue else state.rescued
+    return Plan(
+        name=name,
+        ensemble=recovered_id(state.saved.ensemble, secrets.token_hex(16)),
+        secret=run_plan.new_secret(),
+        config=config,
+        generation=generation,
+        rescued=rescued,
+        replaced=replaced,
+        is_first=False,
+    )
 
 
 def _archive_last_calls(name: str) -> None:
@@ -172,32 +202,32 @@ def _archive_last_calls(name: str) -> None:
         logger.warning("the archive may lack the last calls that this recovery undoes: %s", error)
 
 
-def _take_over(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
+def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
     """Stop the ``old`` ensemble, if any, and start ``run`` from ``saved``."""
     plan = run.plan
     detach(plan.name, plan.ensemble)
     if old is not None:  # Its plan names the rescue directory too, for anyone who finds it half stopped.
         destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
-    held = gcs.find_record(plan.name)
-    is_ours = held.plan is not None and held.plan.run_id == plan.run_id
-    if not is_ours and not gcs.propose(run, held):
+    record = gcs.find_record(plan.name)
+    is_ours = record.plan is not None and record.plan.run_id == plan.run_id
+    if not is_ours and not gcs.propose(run, record):
         raise ConfigurationError(
             f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
         )
     if plan.config.archive:
         watch_exit()
-        state = Controller(plan, saved, progress).claim(until_s)
+        restored = Controller(plan, saved, progress).claim(until_s)
     else:
-        state = build(plan, until_s, saved, progress)
-        if state is not None and state.has_quarantines:
+        restored = build(plan, until_s, saved, progress)
+        if restored is not None and restored.has_quarantines:
             retry_missing_code(connection_to(plan.name, plan.ensemble).client)
-    if state is None:
+    if restored is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
     if plan.config.archive:
         wake_controller(plan)
     client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
     client.wait_until_open(max(1.0, until_s - time.monotonic()))
-    return state
+    return restored
 
 
 def _is_healthy(plan: Plan) -> bool:
@@ -223,7 +253,7 @@ def _last_token(old: Plan | None, saved: SavedState) -> int:
     """
     reports = () if old is None else member_requests.describe(old, gcs.members_of(old)).reports.values()
     logged = (decode_outline(value).last_token for value in saved.values[-1:])
-    return max([unloaded(saved).state.last_token, *logged, *(each.last_token for each in reports)])
+    return max([unloaded(saved).state.last_token, *logged, *(report.last_token for report in reports)])
 
 
 def _describe_loss(old: Plan, saved: SavedState) -> str:

@@ -35,7 +35,7 @@ class RecoveredState(NamedTuple):
     #: Where the state came from, for log messages.
     origin: str
     #: The rescue directory of an earlier recovery, if the state was read from one.
-    file: Rescued | None = None
+    rescued: Rescued | None = None
     #: Whether stopping the old ensemble would destroy the state: it is from memory, or from temporary files.
     needs_rescue: bool = False
     #: If the state came from an archive, that archive's last owner.
@@ -63,42 +63,56 @@ def earlier_state(
 
 def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
     """Return the most advanced state on the nodes' disks, for an ensemble of which Ray has no record."""
-    found = find_saved(storage, name, None) if storage else None
-    if found is None:
+    on_disk = find_saved(storage, name, None) if storage else None
+    if on_disk is None:
         disks = f"no node has a replica's data in {storage}" if storage else "give storage= if it had one"
         raise ConfigurationError(
             f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source=, a backup or an archive."
         )
-    if found.can_restart and not force:
+    if on_disk.can_restart and not force:
         raise ConfigurationError(
             f"The ensemble {name!r} needs no recovery: concoord.init({name!r}, storage={storage!r}) starts it with all "
             f"that it has acknowledged. force=True recovers it all the same, which may lose the last seconds."
         )
-    return RecoveredState(found.saved, found.origin)
+    return RecoveredState(on_disk.saved, on_disk.origin)
 
 
 def furthest_state(old: Plan, until_s: float) -> RecoveredState:
     """Return the most advanced state among live and faulty replicas, their disks, and an earlier recovery's rescue."""
-    found = gather_status(old)
-    states = [*_states_of_faulty_replicas(old, found, until_s), *_rescued_states(old)]
-    if old.config.storage and (on_disk := find_saved(old.config.storage, old.name, old)) is not None:
-        states.append(RecoveredState(on_disk.saved, on_disk.origin))
-    best = max(states, key=lambda state: state.saved.next_slot, default=None)
-    living = [(replica.index, replica.applied_slot or 0) for replica in live_replicas(found)]
-    if further := [(index, slot) for index, slot in living if slot > (0 if best is None else best.saved.next_slot)]:
-        index, data = snapshot_of_any(old, further, until_s)
-        best = RecoveredState(SavedState.of(data), f"replica {index}", needs_rescue=True)
-    known = SavedState(old.ensemble) if best is None else best.saved
-    if not (old.config.storage or old.rescued) and (saved := find_in_temp_dirs(old, known)).next_slot > known.next_slot:
-        return RecoveredState(saved, "the members' temporary files", needs_rescue=True)
+    best = _furthest_of_replicas(old, until_s)
+    if not (old.config.storage or old.rescued):
+        known = SavedState(old.ensemble) if best is None else best.saved
+        in_temp_dirs = find_in_temp_dirs(old, known)
+        if in_temp_dirs.next_slot > known.next_slot:
+            return RecoveredState(in_temp_dirs, "the members' temporary files", needs_rescue=True)
     if best is not None:
         return best
-    if old.config.archive and gcs.find_view(old) is not None:
+    has_served = gcs.find_view(old) is not None
+    if old.config.archive and has_served:
         return _state_in(old.config.archive, old.name, None, unobserved)
-    why = "No replica of {name!r} is alive and has any state"
-    if not old.is_first and gcs.find_view(old) is None:
-        why = "A recovery of the ensemble {name!r} from a backup has not finished"
-    raise ConfigurationError(f"{why.format(name=old.name)}: give source=, a backup's file.")
+    if old.is_first or has_served:
+        reason = f"No replica of {old.name!r} is alive and has any state"
+    else:
+        reason = f"A recovery of the ensemble {old.name!r} from a backup has not finished"
+    raise ConfigurationError(f"{reason}: give source=, a backup's file.")
+
+
+def _furthest_of_replicas(old: Plan, until_s: float) -> RecoveredState | None:
+    """Return the most advanced state in the replicas' memory, in ``storage``, or in a rescue directory."""
+    status = gather_status(old)
+    states = [*_states_of_faulty_replicas(old, status, until_s), *_rescued_states(old)]
+    on_disk = find_saved(old.config.storage, old.name, old) if old.config.storage else None
+    if on_disk is not None:
+        states.append(RecoveredState(on_disk.saved, on_disk.origin))
+    best = max(states, key=lambda state: state.saved.next_slot, default=None)
+    best_slot = 0 if best is None else best.saved.next_slot
+    # A live replica has told its slot, so its state is fetched only if it is further.
+    applied = [(replica.index, replica.applied_slot or 0) for replica in live_replicas(status)]
+    further = [(index, slot) for index, slot in applied if slot > best_slot]
+    if not further:
+        return best
+    index, snapshot = snapshot_of_any(old, further, until_s)
+    return RecoveredState(SavedState.of(snapshot), f"replica {index}", needs_rescue=True)
 
 
 def archive_if_further(
@@ -113,14 +127,19 @@ def archive_if_further(
     manifest = Chain(archive, name).last()
     if manifest is None or manifest.next_slot == NO_STATE:
         return last
-    is_same = manifest.owner.ensemble == last.saved.ensemble
-    is_further = manifest.next_slot > last.saved.next_slot if is_same else manifest.owner.generation >= generation
-    return _state_in(archive, name, None, progress)._replace(file=last.file) if is_further else last
+    if manifest.owner.ensemble == last.saved.ensemble:
+        is_further = manifest.next_slot > last.saved.next_slot
+    else:
+        is_further = manifest.owner.generation >= generation
+    if not is_further:
+        return last
+    # The rescue directory is passed on, so that it is deleted when the recovery has succeeded.
+    return _state_in(archive, name, None, progress)._replace(rescued=last.rescued)
 
 
 def _state_in(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> RecoveredState:
-    found = read_source(source, name, wall_ns, progress)
-    return RecoveredState(found.saved, found.origin, archived=found.owner)
+    read = read_source(source, name, wall_ns, progress)
+    return RecoveredState(read.saved, read.origin, archived=read.owner)
 
 
 def _rescued_states(old: Plan) -> list[RecoveredState]:
@@ -133,21 +152,21 @@ def _rescued_states(old: Plan) -> list[RecoveredState]:
             f"not on this machine. Call recover() there, or copy the directory and give its path as source=."
         )
     saved = msgspec.structs.replace(read_source(old.rescued.path, old.name, None, unobserved).saved, config=old.config)
-    return [RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", old.rescued)]
+    return [RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", rescued=old.rescued)]
 
 
-def _states_of_faulty_replicas(old: Plan, found: EnsembleStatus, until_s: float) -> list[RecoveredState]:
+def _states_of_faulty_replicas(old: Plan, status: EnsembleStatus, until_s: float) -> list[RecoveredState]:
     """Fetch the state of each replica that has left the view because of a fault. Skip replicas that do not answer."""
     states = []
-    for replica in found.replicas:
+    for replica in status.replicas:
         if replica.fault is None or replica.alive:
             continue
         patience_s = min(_FAULTY_ANSWERS_S, max(1.0, until_s - time.monotonic()))
         try:
-            data = member_requests.snapshot_of(old, replica.index, 0, patience_s)
+            snapshot = member_requests.snapshot_of(old, replica.index, 0, patience_s)
         except (ConcoordError, ray.exceptions.RayError) as error:
             logger.warning("replica %d of %r, which has left, gives no state: %s", replica.index, old.name, error)
         else:
             origin = f"replica {replica.index}, which has left"
-            states.append(RecoveredState(SavedState.of(data), origin, needs_rescue=True))
+            states.append(RecoveredState(SavedState.of(snapshot), origin, needs_rescue=True))
     return states

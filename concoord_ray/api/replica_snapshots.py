@@ -17,9 +17,9 @@ from concoord_ray.protocol.snapshots import SnapshotFailed
 logger = logging.getLogger(__name__)
 
 
-def live_replicas(found: EnsembleStatus) -> list[MemberStatus]:
+def live_replicas(status: EnsembleStatus) -> list[MemberStatus]:
     """Return the replicas that are alive, the most advanced first."""
-    living = [replica for replica in found.replicas if replica.alive]
+    living = [replica for replica in status.replicas if replica.alive]
     return sorted(living, key=lambda replica: replica.applied_slot or 0, reverse=True)
 
 

@@ -37,7 +37,8 @@ def rescue(old: Plan, saved: SavedState) -> Rescued:
             directory = tempfile.mkdtemp(prefix="recovery-", dir=storage / old.name)
         else:  # Also if this machine is not one of those with the data.
             directory = tempfile.mkdtemp(prefix="concoord-recovery-")
-    make_directory(path := Path(directory, f"{Role.REPLICA}-rescued"))
+    path = Path(directory, f"{Role.REPLICA}-rescued")  # By this name, ``source=`` takes it for a replica's directory.
+    make_directory(path)
     log = LogFiles(path)
     slot = saved.first_slot
     if saved.snapshot:
@@ -56,7 +57,7 @@ def naming_rescue_directory(plan: Plan) -> Iterator[None]:
         if plan.rescued is None:
             raise
         advice = f"The recovered state is kept in {plan.rescued}: call concoord.recover({plan.name!r}) again."
-        if not isinstance(error, Exception):
+        if not isinstance(error, Exception):  # Ctrl-C must stay a KeyboardInterrupt.
             logger.critical("the recovery of %r was interrupted. %s", plan.name, advice)
             raise
         raise ConfigurationError(f"{error} {advice}") from error

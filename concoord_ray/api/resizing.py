@@ -31,23 +31,16 @@ def resize(
 ) -> EnsembleStatus:
     """Implement ``Ensemble.resize`` for one run. New members start on ``node`` if that node is suitable."""
     until_s = time.monotonic() + timeout_s
-    for number in (replicas, acceptors):
-        if number is not None and (type(number) is not int or not 1 <= number <= MAX_MEMBERS):
-            raise ConfigurationError(
-                f"resize to {number!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
-            )
+    _check_count(replicas)
+    _check_count(acceptors)
     size = _layout_to_resize(plan).size
     gcs.check_is_owner(plan.name, "resize()")
     connection = connection_to(plan.name, plan.ensemble, plan.clients_id)
-    if max(acceptors or 1, replicas or 1) > max(size):
-        await_nodes(plan.name, plan.config, Size(acceptors or 1, replicas or 1), until_s)
+    at_least = Size(acceptors or 1, replicas or 1)
+    if max(at_least) > max(size):  # An acceptor and a replica share a node, so only the larger number needs more.
+        await_nodes(plan.name, plan.config, at_least, until_s)
     await_answer(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
-    is_recorded = False
-    while not is_recorded:
-        layout = _layout_to_resize(plan)
-        earlier = layout.request or PendingResize()
-        request = PendingResize(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
-        is_recorded = gcs.change_layout(plan, layout, msgspec.structs.replace(layout, request=request))
+    _record_request(plan, replicas, acceptors, node)
     environment.reconciler_of(plan, until_s).wake.remote()
     while _layout_to_resize(plan).is_resizing or has_former_members(plan):
         if time.monotonic() > until_s:
@@ -59,7 +52,25 @@ def resize(
     return gather_status(plan)
 
 
+def _check_count(count: int | None) -> None:
+    if count is not None and (type(count) is not int or not 1 <= count <= MAX_MEMBERS):
+        raise ConfigurationError(
+            f"resize to {count!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
+        )
+
+
+def _record_request(plan: Plan, replicas: int | None, acceptors: int | None, node: str) -> None:
+    """Write the wanted size to the GCS, by compare-and-swap. An omitted number keeps that of a pending request."""
+    while True:
+        layout = _layout_to_resize(plan)
+        earlier = layout.request or PendingResize()
+        request = PendingResize(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
+        if gcs.change_layout(plan, layout, msgspec.structs.replace(layout, request=request)):
+            return
+
+
 def _layout_to_resize(plan: Plan) -> Layout:
+    """Return the run's present layout. Raises ConfigurationError if the run has ended."""
     layout = gcs.find_layout(plan)
     if not gcs.is_active(plan):
         raise shut_down_error(plan.name)

@@ -7,13 +7,13 @@ A restart is a hand-over within one cluster. The new run keeps the ensemble's id
 3. The runs change places in the GCS, and the new one gets the old one's last state. With an archive, the old run first
    releases that, and the controller claims it. Without one, the old members stop serving and give a snapshot.
    Clients wait at the new replicas meanwhile (``HandingOver``).
-4. ``_tidy`` removes the run that has lost.
+4. ``_finish_or_undo`` removes the run that has lost.
 
 The old members keep their data until the new ones have a leader. If the new run gets no first view, the old members
 are started again as after a crash. But a release is final: from then on the controller tries until it has claimed.
 
 The new run's reconciler takes steps 2 to 4, so they do not end with the process that has asked for them. If that actor
-dies, the two records tell ``_tidy`` what is left to do.
+dies, the two records tell ``_finish_or_undo`` what is left to do.
 """
 
 from __future__ import annotations
@@ -73,9 +73,12 @@ logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.05
 _ASK_AGAIN_S = 0.5
-#: How long a member may take to answer, and how long step 4 may take beyond the timeout.
-_ANSWER_S, _TIDY_S = 10.0, 120.0
-#: The old acceptors go on for so long, so that the leader can log its last digests and copies (Rules R25, R28).
+#: How long a member may take to answer.
+_ANSWER_S = 10.0
+#: How long step 4 may take beyond the timeout.
+_TIDY_S = 120.0
+#: The old acceptors go on for so long, so that the leader can log its last digests and copies of states (Rules R25,
+#: R28). No snapshot is kept of a state whose copy is not in the log yet (Rule R29).
 _LAST_SLOT_S = 0.2
 #: Stopped members are restarted after so long, before they end with an error. They then find no others, and stay idle.
 _STOPPED_S = 6.0
@@ -133,10 +136,11 @@ def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
 
 
 def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret: bool) -> Ensemble:
+    """Record the new run beside the current one, and wait until its reconciler has switched them."""
     _finish_last_restart(name, until_s)
     client = connection_to(name).client
     gcs.check_is_owner(name, "restart()")
-    old = _serving(name)
+    old = _serving_run(name)
     plan = _next_plan(old, settings, new_secret=new_secret)
     await_answer(client, old.plan.config.quorum_timeout_s)
     members.await_nodes(name, plan.config, Size(plan.config.acceptors, plan.config.replicas), until_s)
@@ -156,13 +160,14 @@ def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret:
     return Ensemble(plan)
 
 
-def _serving(name: str, run_id: str | None = None) -> Run:
+def _serving_run(name: str, run_id: str | None = None) -> Run:
     """Return the current run. Raises ConfigurationError unless it serves, and is the one with this id, if given."""
     run = gcs.find_record(name).run
-    is_serving = run is not None and run.phase is Phase.RUNNING and (run.is_owner or run.ownership is None)
-    if run is None or not is_serving or run_id not in (None, run.plan.run_id):
-        raise ConfigurationError(f"The ensemble {name!r} is starting, stopping or changing. Try again later.")
-    return run
+    if run is not None and run_id in (None, run.plan.run_id):
+        may_serve = run.is_owner or run.ownership is None
+        if may_serve and run.phase is Phase.RUNNING:
+            return run
+    raise ConfigurationError(f"The ensemble {name!r} is starting, stopping or changing. Try again later.")
 
 
 def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
@@ -170,8 +175,10 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
     plan = old.plan
     before = old.plan.config
     run_id = run_plan.new_run_id()
+    # A resize changes the layout, and not the plan's config.
     size = {} if old.layout is None else (old.layout.wanted or old.layout.size)._asdict()
-    config = config_of(**asdict(before) | size | {name: each for name, each in settings.items() if each is not None})
+    given = {setting: value for setting, value in settings.items() if value is not None}
+    config = config_of(**(asdict(before) | size | given))
     if is_older(RELEASE, old.release):
         raise OtherVersion(f"{plan.name!r} has release {old.release}, whose state {RELEASE} cannot read.")
     if config.archive != before.archive or config.max_frame_bytes < before.max_frame_bytes:
@@ -179,17 +186,25 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
             "restart() can neither change archive nor lower max_frame_bytes, since connected processes rely on them. "
             "Call backup(), and then recover(source=..., force=True) with the new setting; holders lose their locks."
         )
-    plan = replace(plan, config=config, secret=run_plan.new_secret() if new_secret else plan.secret, is_first=False)
-    generation = next_generation(time.time(), (plan.generation,))
-    return replace(plan, generation=generation, run_id=run_id, data_name=f"{plan.ensemble}.{run_id}", replaced=())
+    return replace(
+        plan,
+        config=config,
+        secret=run_plan.new_secret() if new_secret else plan.secret,
+        generation=next_generation(time.time(), (plan.generation,)),
+        run_id=run_id,
+        data_name=f"{plan.ensemble}.{run_id}",  # The old members keep their directories until the new ones serve.
+        replaced=(),
+        is_first=False,
+    )
 
 
 def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
+    """Start the members of ``plan``, and have their reconciler take steps 2 to 4."""
     try:
         reconciler = environment.reconciler_of(plan, until_s)
         members.await_members(plan, until_s)
     except BaseException:
-        _tidy(Run(plan))
+        _finish_or_undo(Run(plan))
         raise
     ray.get(reconciler.create.remote(_switch, old, _left_s(until_s)), timeout=_left_s(until_s) + _TIDY_S)
 
@@ -197,11 +212,12 @@ def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
 def _finish_last_restart(name: str, until_s: float) -> None:
     """Wait until no reconciler is busy with a restart, and remove what that has left. Raises CallTimeout."""
     while (beside := gcs.find_beside(name)) is not None:
-        found = (named_actors.find_actor(each) for each in named_actors.all_names(name) if each.endswith(":reconciler"))
-        calls = [actor.wake.remote() for actor in found if actor]  # It answers only after ``_switch``.
+        actor_names = [actor_name for actor_name in named_actors.all_names(name) if actor_name.endswith(":reconciler")]
+        reconcilers = filter(None, map(named_actors.find_actor, actor_names))
+        calls = [reconciler.wake.remote() for reconciler in reconcilers]  # It answers only after ``_switch``.
         if len(member_requests.wait_for_all(calls, _left_s(until_s))) < len(calls):
             raise CallTimeout(f"A restart of {name!r} has not ended yet, and goes on. Call restart() again later.")
-        _tidy(beside)
+        _finish_or_undo(beside)
     members.sweep(name)
 
 
@@ -213,33 +229,40 @@ def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
     until_s = time.monotonic() + timeout_s
     named_actors.spare(plan.reconciler_name)  # If the restart fails, this actor still has to say why.
     try:
-        _try_state(_serving(plan.name, old.run_id).plan, plan, until_s)
+        _try_state(_serving_run(plan.name, old.run_id).plan, plan, until_s)
         reports = members.await_members(plan, until_s)
-        for each in reports:
-            if not is_member(each.address, each.member, plan.ensemble, _ANSWER_S):
-                raise ConfigurationError(f"The head node cannot connect to the new {each.member}, at {each.address}.")
+        for report in reports:
+            if not is_member(report.address, report.member, plan.ensemble, _ANSWER_S):
+                raise ConfigurationError(
+                    f"The head node cannot connect to the new {report.member}, at {report.address}."
+                )
         # Clients that are sent to the new members do not ask Ray, which alone has a new secret or limit for them.
         may_be_sent = (old.secret, old.config.max_frame_bytes) == (plan.secret, plan.config.max_frame_bytes)
         successor = Successor(plan.run_id, plan.run_id, contacts(reports if may_be_sent else ()))
-        (_hand_over_archive if plan.config.archive else _hand_over_snapshot)(old, plan, successor, until_s)
+        if plan.config.archive:
+            _hand_over_archive(old, plan, successor, until_s)
+        else:
+            _hand_over_snapshot(old, plan, successor, until_s)
     finally:
         if (beside := gcs.find_beside(plan.name)) is not None and beside.plan.run_id in (old.run_id, plan.run_id):
-            _tidy(beside)
+            _finish_or_undo(beside)
 
 
 def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     """Raise ConfigurationError if the members of ``plan`` would quarantine an object that works now."""
-    replicas = _describe(old, _members(old, Role.REPLICA))
+    replicas = _describe(old, _running_with_role(old, Role.REPLICA))
     if not replicas:
         raise QuorumLost("No replica answers.")
-    # A follower has time for this.
-    index = max(replicas, key=lambda each: (not each.is_leader, each.applied_slot)).member.index
-    slot = max(each.applied_slot for each in replicas)
+    # A follower is preferred, since a snapshot would delay the leader's calls.
+    index = max(replicas, key=lambda report: (not report.is_leader, report.applied_slot)).member.index
+    slot = max(report.applied_slot for report in replicas)
     saved = SavedState.of(member_requests.snapshot_of(old, index, slot, _left_s(until_s)))
     check_kept_calls(saved, f"the ensemble {old.name!r}")
-    known = {each.object_id for each in unloaded(saved).quarantined}
-    tried = SavedState.of(replayed(plan, 0, replace(saved, values=(value_with(()),)), until_s))  # A slot finds faults.
-    if failed := [each for each in unloaded(tried).quarantined if each.object_id not in known]:
+    quarantined_before = {quarantine.object_id for quarantine in unloaded(saved).quarantined}
+    with_empty_slot = replace(saved, values=(value_with(()),))  # Faults are found only when a slot is executed.
+    tried = unloaded(SavedState.of(replayed(plan, 0, with_empty_slot, until_s)))
+    failed = [quarantine for quarantine in tried.quarantined if quarantine.object_id not in quarantined_before]
+    if failed:
         raise ConfigurationError(
             f"The new members cannot load {len(failed)} of its objects. With them, {failed[0]} Give them what they "
             f"lack in runtime_env=, or delete those objects."
@@ -253,11 +276,11 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     _await(lambda: named_actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
     controller = create_controller(plan)
     ray.get(controller.wake.remote(), timeout=_left_s(until_s))
-    while (run := _serving(plan.name, old.run_id)).ownership is not None:
+    while (run := _serving_run(plan.name, old.run_id)).ownership is not None:
         if gcs.change_ownership(run, ownership.after(run.ownership, Release(successor))):
             break
     controller.wake.remote()
-    _await(lambda: bool((report := archive_requests.find_report(old)) and report.is_over), until_s, "The release")
+    _await(lambda: _has_released(old), until_s, "The release")
     last = archive_requests.chain_of(old).last()
     claim = Begin(OwnershipState.CLAIMING, plan.ensemble, Secret.KEPT)
     if last is None or last.successor != successor or run.ownership is None:
@@ -265,9 +288,15 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     record = ownership.begun(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
     _change_places(old, plan, lambda waiting: waiting.with_ownership(record))
     controller.wake.remote()
-    for member in _members(old, Role.REGISTRY):  # Their clients then ask Ray.
+    for member in _running_with_role(old, Role.REGISTRY):  # Their clients then ask Ray.
         named_actors.kill(old.actor_name(*member))
     _await(lambda: gcs.is_running(plan), until_s, "The claim")
+
+
+def _has_released(plan: Plan) -> bool:
+    """Return whether a run has written its release, or is fenced and has saved its state."""
+    report = archive_requests.find_report(plan)
+    return report is not None and report.is_over
 
 
 def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
@@ -277,23 +306,27 @@ def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: fl
     serving, they have the later ones too. A replica that restarts finds no view any more, and so serves nobody.
     """
     before = _describe(old, gcs.members_of(old))
-    if faulty := next((each for each in before if each.data_fault), None):
-        raise ConfigurationError(f"{faulty.member} could not come back after a failure: {faulty.data_fault}.")
+    for report in before:
+        if report.data_fault:  # If the restart fails, the old members start again from their data.
+            raise ConfigurationError(f"{report.member} could not come back after a failure: {report.data_fault}.")
     _await_leader(old, old.config.quorum_timeout_s)
-    serving = {(Role.REPLICA, each.member.index): each.member for each in before if each.member.role is Role.REPLICA}
+    serving = {
+        (Role.REPLICA, report.member.index): report.member for report in before if report.member.role is Role.REPLICA
+    }
     former = _change_places(old, plan, lambda waiting: replace(waiting, phase=Phase.RUNNING))
     replicas = named_actors.find_members(old, serving)
     ray.get([actor.stop_serving.remote() for actor in replicas.values()], timeout=_ANSWER_S)
     after = _describe(old, serving)
-    in_views = {(Role.REPLICA, index) for each in after if each.view for index in each.view.replicas}
-    if {each.member for each in after} != set(serving.values()) or not in_views <= serving.keys():
+    are_same_processes = {report.member for report in after} == set(serving.values())
+    in_views = {(Role.REPLICA, index) for report in after if report.view for index in report.view.replicas}
+    if not (are_same_processes and in_views <= serving.keys()):
         raise ConfigurationError("A replica has failed meanwhile. Try again.")
     # The leader's state is the one that callers have seen, also if there is no time left to repair a follower's.
-    source = max(after, key=lambda each: (each.is_leader, each.applied_slot))
-    taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(each.applied_slot for each in after))
+    source = max(after, key=lambda report: (report.is_leader, report.applied_slot))
+    taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(report.applied_slot for report in after))
     member_requests.wait_for_all([taking], _LAST_SLOT_S)
     _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.
-    stopped = [member for member in named_actors.running_members(old) if member[0] is not Role.REPLICA]
+    stopped = [(role, index) for role, index in named_actors.running_members(old) if role is not Role.REPLICA]
     timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
     with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:
         timer.start()
@@ -331,7 +364,7 @@ def _keep_way_back(plan: Plan, saved: SavedState) -> None:
 # The end of a restart.
 
 
-def _tidy(beside: Run) -> None:
+def _finish_or_undo(beside: Run) -> None:
     """Finish or undo a restart that nobody works on any more, given the run that it has left beside the current one."""
     current = gcs.find_for_clients(beside.plan)
     if current is None or current.phase is Phase.ENDING or current.plan.run_id == beside.plan.run_id:
@@ -340,11 +373,13 @@ def _tidy(beside: Run) -> None:
         return
     winner = current
     loser = beside
-    if beside.view is not None and current.view is None and current.ownership is None:
+    have_changed_places = beside.view is not None  # Only the former run has had a view.
+    # With an archive there is no way back: the former run has released it.
+    if have_changed_places and current.view is None and current.ownership is None:
         _bring_back(beside, current)
         winner = beside
         loser = current
-    elif beside.view is not None:
+    elif have_changed_places:
         _complete(beside, current)
     if gcs.replace_beside(beside.plan.name, beside, None):
         _remove(loser, winner.plan)
@@ -356,7 +391,7 @@ def _bring_back(former: Run, failed: Run) -> None:
     running = named_actors.running_members(former.plan)
 
     def find_processes() -> set[tuple[str, int]]:
-        return {(each.node_id, each.pid) for each in _describe(plan, running)}
+        return {(report.node_id, report.pid) for report in _describe(plan, running)}
 
     with claiming.callers_waiting(failed.plan, 0):
         stopped = find_processes()
@@ -393,8 +428,8 @@ def _remove(run: Run, current: Plan) -> None:
         delete_stored(plan, run.layout.nodes.values() if run.layout else ray_nodes.alive_nodes())
 
 
-def _members(plan: Plan, role: Role) -> list[tuple[Role, int]]:
-    return [member for member in named_actors.running_members(plan) if member[0] is role]
+def _running_with_role(plan: Plan, role: Role) -> list[tuple[Role, int]]:
+    return [(its_role, index) for its_role, index in named_actors.running_members(plan) if its_role is role]
 
 
 def _describe(plan: Plan, asked: Iterable[named_actors.Key]) -> list[MemberReport]:
@@ -403,7 +438,7 @@ def _describe(plan: Plan, asked: Iterable[named_actors.Key]) -> list[MemberRepor
 
 def _stop(plan: Plan, role: Role) -> list[Any]:
     """Tell the members with this role to close their connections, and return the refs of these calls."""
-    return [actor.stop.remote() for actor in named_actors.find_members(plan, _members(plan, role)).values()]
+    return [actor.stop.remote() for actor in named_actors.find_members(plan, _running_with_role(plan, role)).values()]
 
 
 def _restart_processes(plan: Plan, keys: Iterable[named_actors.Key]) -> None:
@@ -420,10 +455,10 @@ def _await_leader(plan: Plan, timeout_s: float) -> None:
         await_answer(client, timeout_s)
 
 
-def _await(is_done: Callable[[], bool], until_s: float, what: str) -> None:
+def _await(is_done: Callable[[], bool], until_s: float, step: str) -> None:
     while not is_done():
         if time.monotonic() > until_s:
-            raise CallTimeout(f"{what} has taken too long.")
+            raise CallTimeout(f"{step} has taken too long.")
         time.sleep(_LOOK_AGAIN_S)
 
 

@@ -6,7 +6,6 @@ A **source** is a backup's file or URL, the directory of one replica, or the URL
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -77,33 +76,35 @@ def read_source(source: str | Path, name: str, wall_ns: int | None, progress: On
     Raises ConfigurationError if there is no such state, StorageError if it is damaged or cannot be read, and
     OtherVersion if it needs an earlier release.
     """
-    found = _read(source, name, wall_ns, progress)
-    origin = (
-        f"The state in {found.origin}" if wall_ns is None else f"The state at {time_text(wall_ns)} in {found.origin}"
-    )
-    return found._replace(saved=found.saved.without_older_log(origin))
+    state = _read(source, name, wall_ns, progress)
+    when = "" if wall_ns is None else f" at {time_text(wall_ns)}"
+    return state._replace(saved=state.saved.without_older_log(f"The state{when} in {state.origin}"))
 
 
 def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgress) -> SourceState:
     source = checked_source(source)
-    found = _find_at_url(source, name) if isinstance(source, str) else source
-    if isinstance(found, tuple):
-        chain, last = found
+    archive = _find_archive_or_backup(source, name) if isinstance(source, str) else None
+    if archive is not None:
+        chain, last = archive
         saved = chain.state(last, progress) if wall_ns is None else state_at(chain, wall_ns, progress)
         return SourceState(saved, f"the archive {chain}", last.owner)
     if wall_ns is not None:
         raise ConfigurationError(f"at= needs an archive, and {source} has only one state. Leave at= out to take that.")
-    if isinstance(found, Path) and found.is_dir():
-        if (in_directory := read_saved(found)) is None:
+    if isinstance(source, Path) and source.is_dir():
+        if (in_directory := read_saved(source)) is None:
             raise ConfigurationError(f"source={str(source)!r}: it has no sound snapshot, and no log from slot 0.")
         return SourceState(in_directory, str(source))
     with step(progress, "Reading the backup"):
-        _, snapshot = read_file(found) if isinstance(found, Path) else parse_file(found(), str(source))
+        if isinstance(source, Path):
+            _, snapshot = read_file(source)
+        else:
+            parent, key = split_url(source)
+            _, snapshot = parse_file(Bucket(parent).get(key) or b"", source)
     return SourceState(SavedState.of(snapshot), f"the backup {source}")
 
 
-def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], bytes]:
-    """Return the archive at a URL with its last manifest, or a function that downloads the backup there.
+def _find_archive_or_backup(url: str, name: str) -> tuple[Chain, Manifest] | None:
+    """Return the archive at a URL with its last manifest, or None if a backup is there. Raises an error for neither.
 
     An archive's URL is the value that was given as ``archive=``, optionally followed by "/" and the name of an
     ensemble. A store may deny access to a path that does not exist, so its errors are raised only if neither an archive
@@ -111,7 +112,10 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], b
     """
     parent, key = split_url(url)
     errors = []
-    for chain in (Chain(url, name), *([Chain(parent, key)] if key else [])):
+    candidates = [Chain(url, name)]
+    if key:
+        candidates.append(Chain(parent, key))
+    for chain in candidates:
         try:
             if (last := chain.last()) is not None:
                 return chain, last
@@ -119,7 +123,7 @@ def _find_at_url(url: str, name: str) -> tuple[Chain, Manifest] | Callable[[], b
             errors.append(error)
     try:
         if key and Bucket(parent).exists(key):
-            return lambda: Bucket(parent).get(key) or b""
+            return None
     except ArchiveUnavailable as error:
         errors.append(error)
     if errors:
@@ -150,7 +154,11 @@ def flush_if_recent(plan: Plan, source: str | Path, wall_ns: int | None) -> None
     A ``wall_ns`` of None stands for the latest state. This machine's clock may differ from the leader's, so it is asked
     only if the archive is late, when a flush may fail.
     """
-    if plan.config.archive and checked_source(source) in (plan.config.archive, f"{plan.config.archive}/{plan.name}"):
-        lag_s = status(plan.name).archive_lag_s or 0.0
-        if wall_ns is None or lag_s <= _ARCHIVE_LAG_S or wall_ns / 1e9 > time.time() - lag_s - _ARCHIVE_LAG_S:
-            flush(plan.name)
+    archive = plan.config.archive
+    if not archive or checked_source(source) not in (archive, f"{archive}/{plan.name}"):
+        return
+    lag_s = status(plan.name).archive_lag_s or 0.0
+    is_late = lag_s > _ARCHIVE_LAG_S
+    is_archived = wall_ns is not None and wall_ns / 1e9 <= time.time() - lag_s - _ARCHIVE_LAG_S
+    if not (is_late and is_archived):
+        flush(plan.name)

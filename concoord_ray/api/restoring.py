@@ -16,11 +16,13 @@ from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import full_name, or_default
 from concoord_ray.api.replica_snapshots import live_replicas
 from concoord_ray.api.restore_sources import checked_time, flush_if_recent, own_archive, read_source
-from concoord_ray.api.spread_families import linked
+from concoord_ray.api.spread_families import link_shards
 from concoord_ray.archive.chain import time_text
 from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
 from concoord_ray.cluster import gcs, ray_nodes
+from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.initial_snapshot import OnProgress, replayed, step, unloaded, unobserved
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
@@ -60,7 +62,8 @@ def restore(
     ray_nodes.check_is_in_cluster("restore()")
     until_s = time.monotonic() + timeout_s
     wall_ns = checked_time(at)
-    name, to = full_name(name, namespace), full_name(name if to is None else to, namespace)
+    name = full_name(name, namespace)
+    to = name if to is None else full_name(to, namespace)
     if at is None and source is None:
         raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
     connection = connection_to(or_default(ensemble))
@@ -73,22 +76,34 @@ def restore(
             f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
             f"restore() in a cluster that has members."
         )
-    with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
-        client.call(Lookup(to), readonly=True)
-        raise ObjectExists(f"An object called {to!r} exists. Delete it, or give another name as to=.")
-    with suppress(NoSuchObject):
-        _check_home(client.call(Lookup(split_name(to)[0]), readonly=True), split_name(to)[1], plan.name)
+    _check_new_name(client, to, plan.name)
     source = own_archive(plan.name, plan.config.archive) if source is None else source
     flush_if_recent(plan, source, wall_ns)
     saved = read_source(source, plan.name, wall_ns, progress).saved
-    if saved.values:  # On a follower if there is one, so that calls are not slowed.
-        living = [] if run.is_guest else live_replicas(status(plan.name))  # A guest's own replica 0 is idle.
-        replicas = sorted(living, key=lambda replica: replica.is_leader)
-        saved = SavedState.of(replayed(plan, replicas[0].index if replicas else 0, saved, until_s, progress))
+    if saved.values:  # The log after the snapshot runs user code, so a replica has to execute it.
+        saved = SavedState.of(replayed(plan, _choose_replaying_replica(run), saved, until_s, progress))
     with step(progress, "Adding the object"):
         info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
-        client.call(Resume(info.object_id))
-    return Handle(plan.name, plan.ensemble, linked(info))
+        client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
+    return Handle(plan.name, plan.ensemble, link_shards(info))
+
+
+def _check_new_name(client: Client, name: str, ensemble: str) -> None:
+    """Raise ObjectExists if a name is taken, and ConfigurationError if it is a key that belongs in another ensemble."""
+    with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
+        client.call(Lookup(name), readonly=True)
+        raise ObjectExists(f"An object called {name!r} exists. Delete it, or give another name as to=.")
+    family_name, key_text = split_name(name)
+    with suppress(NoSuchObject):
+        _check_home(client.call(Lookup(family_name), readonly=True), key_text, ensemble)
+
+
+def _choose_replaying_replica(run: Run) -> int:
+    """Return the index of a follower if there is one, so that the replay does not slow calls."""
+    if run.is_guest:  # The status shows the owner's replicas. A guest's own replica 0 is idle.
+        return 0
+    followers_first = sorted(live_replicas(status(run.plan.name)), key=lambda replica: replica.is_leader)
+    return followers_first[0].index if followers_first else 0
 
 
 def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
@@ -96,15 +111,17 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
     machine = unloaded(saved)
     then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
     if (info := machine.objects.find(name)) is None:
-        similar = get_close_matches(name, [each.name or "" for each in machine.objects.named()])
+        similar = get_close_matches(name, [other.name or "" for other in machine.objects.named()])
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
         raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
-    for record in (found := machine.state.keyed_objects.with_members(info.object_id))[1:]:
+    records = machine.state.keyed_objects.with_members(info.object_id)
+    for record in records[1:]:  # For a family, these are the objects of its keys.
         _check_home(info, record.info.key_text, plan.name)
-    groups = dict.fromkeys(record.group for record in found)
-    members = {object_id for group in groups for object_id in group.objects}
-    if case := next((each for each in machine.quarantined if each.object_id in members), None):
-        raise Quarantined(f"{then}, {case} Nothing was restored. Choose a time before that.")
+    groups = dict.fromkeys(record.group for record in records)
+    copied_ids = {object_id for group in groups for object_id in group.objects}
+    for quarantine in machine.quarantined:
+        if quarantine.object_id in copied_ids:
+            raise Quarantined(f"{then}, {quarantine} Nothing was restored. Choose a time before that.")
     command = machine.reinstatement(info, to, plan.ensemble)
     most_bytes = plan.config.max_payload_bytes
     if len(command.group) > most_bytes:

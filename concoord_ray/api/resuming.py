@@ -36,7 +36,8 @@ def resume(
     object_id = present_id(handle)
     if object_id is None:
         return handle
-    if discard_calls and (count := client.call(DiscardCalls(object_id))):
-        logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, count)
+    n_discarded = client.call(DiscardCalls(object_id)) if discard_calls else 0
+    if n_discarded:
+        logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, n_discarded)
     client.call(Resume(object_id, own_site()))
     return handle

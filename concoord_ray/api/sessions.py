@@ -41,10 +41,6 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
     and the call after that opens a new session. Until then only a fencing token keeps the process from writing as if it
     still held a lock. Raises ConfigurationError if there is no such session.
     """
-    return decode_session_uses(
-        ask(
-            or_default(ensemble),
-            EndSession(checked_positive(session), checked_positive(limit), own_site()),
-            readonly=False,
-        )[1]
-    )
+    command = EndSession(checked_positive(session), checked_positive(limit), own_site())
+    _, answer = ask(or_default(ensemble), command, readonly=False)
+    return decode_session_uses(answer)

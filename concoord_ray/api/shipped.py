@@ -46,6 +46,11 @@ class _Given(Generic[R]):
         return _Given(self._method.options(timeout=timeout, idempotency_key=idempotency_key), *self._args)
 
 
+def _lock_called(name: str, ensemble: str | None) -> Any:
+    """Return the handle of the Lock with this name, which is created if it does not exist."""
+    return _DECORATED[PlainLock].options(name=name, ensemble=ensemble, get_if_exists=True).remote()
+
+
 class MultiLock(ContextManager):
     """Several locks used as one: ``with concoord.MultiLock([a, b]) as token:`` takes all of them at once.
 
@@ -64,17 +69,15 @@ class MultiLock(ContextManager):
         super().__init__()
         if isinstance(locks, str):
             raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")
-        lock = _DECORATED[PlainLock]
-        handles: list[Any] = [
-            lock.options(name=each, ensemble=ensemble, get_if_exists=True).remote() if isinstance(each, str) else each
-            for each in locks
-        ]
+        handles = [_lock_called(lock, ensemble) if isinstance(lock, str) else lock for lock in locks]
         if not handles:
             raise ValueError("MultiLock([]): give at least one lock")
-        for each in handles:
-            if not hasattr(each, "acquire_all"):
-                raise TypeError(f"MultiLock takes handles of Locks and RLocks, and names, not {each!r}")
-        self._first, *self._others = handles
+        for handle in handles:
+            if not hasattr(handle, "acquire_all"):
+                raise TypeError(f"MultiLock takes handles of Locks and RLocks, and names, not {handle!r}")
+        #: Every call goes to the first lock, and has the others as an argument.
+        self._first: Any = handles[0]
+        self._others: list[Any] = handles[1:]
 
     def __repr__(self) -> str:
         return f"<MultiLock of {[self._first, *self._others]}>"
@@ -85,12 +88,14 @@ class MultiLock(ContextManager):
     @property
     def acquire(self) -> _Given[bool]:
         """Like ``Lock.acquire``, with ``blocking``, ``timeout``, ``name`` and ``ttl``."""
-        return _Given(self._first.acquire_all, self._others, False)
+        fenced = False
+        return _Given(self._first.acquire_all, self._others, fenced)
 
     @property
     def acquire_fenced(self) -> _Given[int]:
         """Like ``Lock.acquire_fenced``, with ``blocking``, ``timeout``, ``name`` and ``ttl``."""
-        return _Given(self._first.acquire_all, self._others, True)
+        fenced = True
+        return _Given(self._first.acquire_all, self._others, fenced)
 
     @property
     def release(self) -> _Given[None]:
@@ -115,7 +120,7 @@ class MultiLock(ContextManager):
     def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
         first: Handle[Any] = self._first
         taking = first.concoord_taking_by(calls, kwargs)._replace(args=(self._others,), release_each=self._release_each)
-        return taking._replace(objects=[each.concoord_info() for each in (first, *self._others)])
+        return taking._replace(objects=[lock.concoord_info() for lock in (first, *self._others)])
 
     def _release_each(self, token: int) -> None:
         """Start to release each lock that still has this token. The others refuse, and nobody needs to know."""

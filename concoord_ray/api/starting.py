@@ -13,7 +13,7 @@ import logging
 import time
 import uuid
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from concoord_ray.api.closed_ports import find_closed_ports
 from concoord_ray.api.health import await_answer
@@ -84,6 +84,16 @@ def _await_serving_run(
             return plan
 
 
+class _Claim(NamedTuple):
+    """The run that has an ensemble's name in the GCS, as one caller of ``init`` has found or recorded it."""
+
+    run: Run
+    #: Whether this process has recorded the run. Only that process gives the run up if its start fails.
+    is_ours: bool
+    #: Set if the run begins with data that the last release has left on the disks.
+    update: UpdateFromDisks | None = None
+
+
 def _start(
     name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
 ) -> Plan | None:
@@ -92,60 +102,93 @@ def _start(
     Return None if the caller has to look again: the run was stopped meanwhile, or another release is still starting it.
     """
     by_default = DesiredState.CALL if switch("takeover") is False else None
-    while True:
-        held = _await_end(name, until_s)
-        update = None
-        if (run := held.run) is not None:
-            check_agreement(run, given)
-        elif (run := _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)) is None:
-            continue
-        elif run.release != RELEASE:  # It was found on the disks.
-            update = UpdateFromDisks(run.plan, until_s)
-            run = update.run
-        if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
-            what = "take_over()" if desired is DesiredState.OWN else "takeover=False"
-            raise ConfigurationError(f"{what} is for clusters that share an archive, and {name!r} has no archive=.")
-        if held.run is not None or gcs.propose(run, held):  # Else another process was faster.
-            break
-    plan = run.plan
-    is_ours = held.run is None
+    claim = None
+    while claim is None:
+        claim = _claim_name(name, config, given, desired, by_default, until_s)
+    run = claim.run
     if run.release != RELEASE:
         return _attach_to_other_release(run, desired, until_s)
-    if run.ownership is not None:
+    if run.ownership is not None:  # With an archive, the controller starts the members.
         watch_exit()
-        return desired_state.settle(plan, desired or by_default, until_s, is_ours=is_ours)
-    if gcs.is_running(plan):
-        environment.reconciler_of(plan, until_s)
-        return plan
+        return desired_state.settle(run.plan, desired or by_default, until_s, is_ours=claim.is_ours)
+    if gcs.is_running(run.plan):
+        environment.reconciler_of(run.plan, until_s)  # Creates the reconciler if it is missing.
+    else:
+        _start_members(claim, until_s)
+    return run.plan
+
+
+def _claim_name(
+    name: str,
+    config: Config,
+    given: Mapping[str, Any],
+    desired: DesiredState | None,
+    by_default: DesiredState | None,
+    until_s: float,
+) -> _Claim | None:
+    """Find the run that has the name, or else record a new one. Return None if another process was faster."""
+    record = _await_end(name, until_s)
+    if record.run is not None:
+        check_agreement(record.run, given)
+        _check_has_archive(record.run, desired)
+        return _Claim(record.run, is_ours=False)
+    run = _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)
+    if run is None:
+        return None
+    update = None
+    if run.release != RELEASE:  # It was found on the disks.
+        update = UpdateFromDisks(run.plan, until_s)
+        run = update.run
+    _check_has_archive(run, desired)
+    return _Claim(run, is_ours=True, update=update) if gcs.propose(run, record) else None
+
+
+def _check_has_archive(run: Run, desired: DesiredState | None) -> None:
+    """Raise ConfigurationError if the user asks for a part that a cluster can have only with an archive."""
+    if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
+        request = "take_over()" if desired is DesiredState.OWN else "takeover=False"
+        raise ConfigurationError(
+            f"{request} is for clusters that share an archive, and {run.plan.name!r} has no archive=."
+        )
+
+
+def _start_members(claim: _Claim, until_s: float) -> None:
+    """Start the members of a run without an archive. If that fails and the run is ours, remove it again."""
+    plan = claim.run.plan
     try:
-        if update is None:
+        if claim.update is None:
             build(plan, until_s)
         else:
-            update.build(until_s)
+            claim.update.build(until_s)
     except BaseException:
-        if is_ours and gcs.give_up(plan):  # False if another process has completed the start.
+        if claim.is_ours and gcs.give_up(plan):  # False if another process has completed the start.
             destroy(plan)
         raise
-    return plan
 
 
 def _await_end(name: str, until_s: float) -> NameRecord:
     """Return the GCS record for an ensemble's name. If that ensemble is being stopped, first wait until it is gone."""
-    while (held := gcs.find_record(name)).is_ending or (held.run is not None and held.run.is_leaving):
+    while True:
+        record = gcs.find_record(name)
+        is_stopping = record.is_ending or (record.run is not None and record.run.is_leaving)
+        if not is_stopping:
+            return record
         if time.monotonic() > until_s:
-            rescued = None if held.plan is None else held.plan.rescued
-            if rescued is not None:
-                raise ConfigurationError(
-                    f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
-                    f"{rescued}. If whoever recovers it has died, call concoord.recover({name!r}) there; or "
-                    f"concoord.shutdown({name!r}), if that state is not needed."
-                )
-            raise ConfigurationError(
-                f"The ensemble {name!r} is being stopped, and is not gone yet. If whoever stops it has died, call "
-                f"concoord.shutdown({name!r}) again."
-            )
+            raise _still_stopping_error(name, record.plan)
         time.sleep(_LOOK_AGAIN_S)
-    return held
+
+
+def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
+    if plan is not None and plan.rescued is not None:
+        return ConfigurationError(
+            f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
+            f"{plan.rescued}. If whoever recovers it has died, call concoord.recover({name!r}) there; or "
+            f"concoord.shutdown({name!r}), if that state is not needed."
+        )
+    return ConfigurationError(
+        f"The ensemble {name!r} is being stopped, and is not gone yet. If whoever stops it has died, call "
+        f"concoord.shutdown({name!r}) again."
+    )
 
 
 def _first_run(
@@ -172,11 +215,13 @@ def _first_run(
 
 def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: float) -> Plan | None:
     """Like ``_start``, for a run that only the processes of its own release may start or change."""
-    if (desired is DesiredState.OWN and run.is_guest) or (desired is DesiredState.STAND_BY and not run.has_members):
+    would_take_archive = desired is DesiredState.OWN and run.is_guest
+    would_start_members = desired is DesiredState.STAND_BY and not run.has_members
+    if would_take_archive or would_start_members:
         gcs.check_own_release(run.plan.name, "Taking over")
     if run.phase is gcs.Phase.RUNNING or run.is_guest:
         return run.plan
-    if time.monotonic() > until_s:
+    if time.monotonic() > until_s:  # The check raises OtherVersion.
         gcs.check_own_release(run.plan.name, "Another process has begun a start, and finishing it")
     time.sleep(_LOOK_AGAIN_S)
     return None

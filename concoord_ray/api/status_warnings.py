@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from concoord_ray.cluster import gcs, gcs_notes
+from concoord_ray.archive.ownership import Reason
+from concoord_ray.cluster import gcs, gcs_notes, placement
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.placement import Layout
+from concoord_ray.cluster.placement import Layout, Observed
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.executor_results import ExecutorLoad
 from concoord_ray.ray_private.self_test import untested_release
@@ -21,26 +22,66 @@ from concoord_ray.roles.slow_log import advice_on
 _NOTED_SHARE = 0.1
 
 
-def memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
+def member_warnings(observed: Observed) -> list[str]:
+    """Return the warnings about members: missing or badly placed, short of memory, stuck, or of mixed releases."""
+    reports = observed.reports.values()
+    return [
+        *placement.warnings_of(observed),
+        *_memory_warnings(reports),
+        *_stall_warnings(reports),
+        *_release_warnings(reports),
+    ]
+
+
+def member_notes(
+    observed: Observed, furthest: MemberReport | None, load: ExecutorLoad, archive: ArchiveReport | None
+) -> tuple[str, ...]:
+    """Return the notes that follow from the members' reports. ``furthest`` is the leader's, if there is one."""
+    reports = observed.reports.values()
+    return (
+        *placement.notes_of(observed),
+        *_slow_method_notes(load),
+        *_archive_notes(archive),
+        *divergence_texts(furthest, are_warnings=False),
+        *clock_notes(reports),
+        *dict.fromkeys(text for report in reports for text in report.pickling_warnings),
+        *_slow_link_notes(reports),
+    )
+
+
+def run_notes(run: Run | None) -> list[str]:
+    """Return the notes in a run's record: what holds up its hand-over, and where the last release's state is kept."""
+    if run is None:
+        return []
+    notes = []
+    # A guest's status names its obstacle already, and a wait for the archive's writer has its own note.
+    if run.obstacle and not run.is_guest and run.waits_for != Reason.WRITER:
+        notes.append(run.obstacle)
+    if run.way_back:
+        notes.append(run.way_back)
+    return notes
+
+
+def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
     """Return a warning for each replica that is short of memory."""
     short = sorted((report.member.index, report.memory_warning) for report in reports if report.memory_warning)
     return [f"Replica {index} is short of memory: {warning}" for index, warning in short]
 
 
-def stall_warnings(reports: Collection[MemberReport]) -> list[str]:
+def _stall_warnings(reports: Collection[MemberReport]) -> list[str]:
     """Return a warning for each replica whose executor is stuck at a slot that another replica has executed."""
-    furthest = max((each.applied_slot for each in reports), default=0)
+    furthest = max((report.applied_slot for report in reports), default=0)
     return [
-        f"The executor of replica {each.member.index}, a child of process {each.pid}, is stuck at slot "
-        f"{each.stuck_slot}, which another replica has passed. If it stays so, it is replaced."
-        for each in reports
-        if each.stuck_slot is not None and each.stuck_slot < furthest
+        f"The executor of replica {report.member.index}, a child of process {report.pid}, is stuck at slot "
+        f"{report.stuck_slot}, which another replica has passed. If it stays so, it is replaced."
+        for report in reports
+        if report.stuck_slot is not None and report.stuck_slot < furthest
     ]
 
 
-def release_warnings(reports: Iterable[MemberReport]) -> list[str]:
+def _release_warnings(reports: Iterable[MemberReport]) -> list[str]:
     """Return a warning if Ray has restarted a member with a package that was updated on its node meanwhile."""
-    releases = sorted({each.release for each in reports if each.member.role is not Role.GATEWAY})
+    releases = sorted({report.release for report in reports if report.member.role is not Role.GATEWAY})
     text = f"Members have the releases {' and '.join(releases)}, and refuse each other. Call concoord.restart()."
     return [text] if len(releases) > 1 else []
 
@@ -51,50 +92,56 @@ def divergence_texts(report: MemberReport | None, *, are_warnings: bool) -> tupl
     return tuple(note.text for note in notes if note.is_warning == are_warnings)
 
 
-def slow_method_notes(load: ExecutorLoad) -> list[str]:
+def _slow_method_notes(load: ExecutorLoad) -> list[str]:
     """Return a note, with advice, for each slow method that takes a notable share of the executor's time."""
-    slow = [each for each in load.methods if each.longest_s and each.share >= _NOTED_SHARE]
-    return [f"{each.method} is slow, up to {each.longest_s:.2f} s a call. {advice_on(each.method)}" for each in slow]
+    slow = [timing for timing in load.methods if timing.longest_s and timing.share >= _NOTED_SHARE]
+    return [
+        f"{timing.method} is slow, up to {timing.longest_s:.2f} s a call. {advice_on(timing.method)}" for timing in slow
+    ]
 
 
-def archive_notes(report: ArchiveReport | None) -> list[str]:
+def _archive_notes(report: ArchiveReport | None) -> list[str]:
     """Return the texts for ``EnsembleStatus.notes`` about an archive that is behind or failing, or a run that ends.
 
     They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
     """
-    if report is not None and report.is_ending:
+    if report is None:
+        return []
+    if report.is_ending:
         ending = report.fenced or "This run serves no more calls: it hands over to the archive."
         return [f"{ending} {report.error}".strip()]
-    if report is None or not (report.error or report.is_late):
-        return []
-    return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
+    if report.error or report.is_late:
+        return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
+    return []
 
 
 def clock_notes(reports: Iterable[MemberReport]) -> list[str]:
     """Return a note for each replica that has lately seen wall time jump while it led."""
     return [
-        f"The leader's clock has jumped {'; then '.join(each.clock_jumps)}. concoord.now() has followed it, and timers "
-        f"and ttls are not affected. Check that the nodes' clocks are synchronized."
-        for each in reports
-        if each.clock_jumps
+        f"The leader's clock has jumped {'; then '.join(report.clock_jumps)}. concoord.now() has followed it, and "
+        f"timers and ttls are not affected. Check that the nodes' clocks are synchronized."
+        for report in reports
+        if report.clock_jumps
     ]
 
 
-def slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
+def _slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
     """Return a note for each present or former leader whose link is slow."""
     return [
-        f"Replica {each.member.index} on node {each.node_id:.8} ({each.address.host}) has a slow link: "
-        f"{each.slow_link}. {'It leads, so all calls wait for it' if each.is_leader else 'It no longer leads'}."
-        for each in reports
-        if each.slow_link
+        f"Replica {report.member.index} on node {report.node_id:.8} ({report.address.host}) has a slow link: "
+        f"{report.slow_link}. "
+        f"{'It leads, so all calls wait for it' if report.is_leader else 'It no longer leads'}."
+        for report in reports
+        if report.slow_link
     ]
 
 
 def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
     """Return a note for each live node on which members are starved of CPU, with the remedy."""
     layout = run.layout or Layout.first(run.plan.config)
-    names = dict[gcs.Starved, list[str]]()
-    for role, index, starved in sorted(run.starved, key=lambda each: each[:2]):
+    names: dict[gcs.Starved, list[str]] = {}
+    for role, index, starved in sorted(run.starved, key=lambda entry: entry[:2]):
+        # The record outlives a member that was removed, or has moved to another node.
         is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
         if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
             names.setdefault(starved, []).append(f"{role} {index}" if is_there else "the gateway")

@@ -28,18 +28,18 @@ class UpdateFromDisks:
 
     def __init__(self, old: Plan, until_s: float) -> None:
         """Read the snapshot, and plan the ``run``. This changes nothing. Raises OtherVersion if it does not suffice."""
-        self._found = find_last_snapshot(old)
-        check_kept_calls(self._found.saved, self._found.origin)
-        state = unloaded(self._found.saved).state
+        self._last_snapshot = find_last_snapshot(old)
+        check_kept_calls(self._last_snapshot.saved, self._last_snapshot.origin)
+        state = unloaded(self._last_snapshot.saved).state
         size = state.size or Size(old.config.acceptors, old.config.replicas)
         config = replace(old.config, acceptors=size.acceptors, replicas=size.replicas)
         members.await_nodes(old.name, config, size, until_s)
         run_id = run_plan.new_run_id()
         plan = Plan(
-            old.name,
-            old.ensemble,
-            old.secret,
-            config,
+            name=old.name,
+            ensemble=old.ensemble,
+            secret=old.secret,
+            config=config,
             generation=next_generation(time.time(), (old.generation,), state.last_token),
             run_id=run_id,
             replaced=(*old.replaced, old.data_name or old.ensemble),
@@ -51,7 +51,7 @@ class UpdateFromDisks:
     def build(self, until_s: float) -> None:
         """Start the members of the ``run``, which has the ensemble's name by now."""
         plan = self.run.plan
-        state = members.build(plan, until_s, self._found.saved)
-        record_way_back(plan, self._found.origin)
+        state = members.build(plan, until_s, self._last_snapshot.saved)
+        record_way_back(plan, self._last_snapshot.origin)
         if state is not None and state.has_quarantines:
             retry_missing_code(connection_to(plan.name, plan.ensemble, plan.clients_id).client)

@@ -11,7 +11,8 @@ import msgspec
 from concoord_ray.api.actor_compatibility import with_call_order
 from concoord_ray.api.class_encoding import encode_for_ensemble
 from concoord_ray.api.class_warnings import EditedClassWarning, warn_caller
-from concoord_ray.api.decorator import ReplicatedClass, check_class
+from concoord_ray.api.creation import ClassWithOptions, find_options
+from concoord_ray.api.decorator import check_class
 from concoord_ray.api.ensemble import advising_take_over
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of
@@ -24,7 +25,6 @@ from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
 from concoord_ray.protocol.lineage import lineage_of
-from concoord_ray.runtime.methods import OnClass
 from concoord_ray.runtime.typed import Family, Typed
 
 
@@ -58,31 +58,30 @@ def upgrade(
     migrates in both cases, for example to roll back. It also lets the kept calls of a quarantined object return other
     results than their callers got. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
     """
-    decorated = cls.options() if isinstance(getattr(cls, "__dict__", {}).get("options"), OnClass) else cls
-    chosen = {}
-    replicate = "auto"
-    if isinstance(decorated, ReplicatedClass):
-        cls = decorated._cls
-        chosen = decorated.chosen
-        replicate = decorated._replicate
-    elif isinstance(cls, type):
+    decorated = find_options(cls)
+    if decorated is None and isinstance(cls, type):  # The decorator has not checked this class.
         check_class(cls, "refuse")
+    cls, options, by_state = decorated or ClassWithOptions(cls, {}, by_state=False)
     classes = tuple(classes)
-    if not all(isinstance(each, type) for each in (cls, *classes)) or not (migrate is None or callable(migrate)):
-        raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
-    if isinstance(migrate, FunctionType):
-        pin(migrate.__module__ or "")
-        check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
-    handle = handle_of(name_or_handle, ensemble or chosen.get("ensemble"), chosen.get("namespace"))
+    _check_arguments(cls, classes, migrate)
+    handle = handle_of(name_or_handle, ensemble or options.get("ensemble"), options.get("namespace"))
     if handle.concoord_info().key_text:
         raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
-    others = _by_id(classes)
-    (encoded, methods, about, uses_asyncio) = encode_for_ensemble(cls)
-    pickled = b"" if migrate is None else encode(migrate)
-    object_id = handle.concoord_info().object_id
-    methods = with_call_order(cls, methods, chosen)
-    command = Upgrade(object_id, cls.__name__, encoded, methods, about, pickled, others, force, site=own_site())
-    command = msgspec.structs.replace(command, by_state=replicate == "state", uses_asyncio=uses_asyncio)
+    stored_classes = _encode_by_id(classes)
+    new_class = encode_for_ensemble(cls)
+    command = Upgrade(
+        object_id=handle.concoord_info().object_id,
+        class_name=cls.__name__,
+        cls=new_class.encoded,
+        methods=with_call_order(cls, new_class.methods, options),
+        about=new_class.about,
+        migrate=b"" if migrate is None else encode(migrate),
+        classes=stored_classes,
+        force=force,
+        site=own_site(),
+        by_state=by_state,
+        uses_asyncio=new_class.uses_asyncio,
+    )
     if isinstance(handle, SpreadHandle):
         _upgrade_shards(handle, command)
     else:
@@ -90,7 +89,19 @@ def upgrade(
     return handle
 
 
+def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
+    """Raise ConfigurationError for wrong types, and NotDeterministic if ``migrate`` would make replicas differ."""
+    are_classes = all(isinstance(given, type) for given in (cls, *classes))
+    if not are_classes or (migrate is not None and not callable(migrate)):
+        raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if isinstance(migrate, FunctionType):
+        pin(migrate.__module__ or "")
+        # The check takes only classes, so the function becomes the one method of a class.
+        check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+
+
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
+    """Upgrade one object or shard, and give its handle the new methods. Warn if it keeps a later version."""
     with advising_take_over(handle.concoord_connection()):
         info = _send_upgrade(handle, msgspec.structs.replace(command, object_id=handle.concoord_info().object_id))
     confirm_upgrade(handle.concoord_connection().client, info)
@@ -105,11 +116,14 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
 
 def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
     """Upgrade all shards. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
-    last = max(family.concoord_info().ensembles) if command.force else ""
-    if last:
-        info = (shard := family.concoord_shards()[last]).concoord_look_up()
-        text = f"{lineage_of(shard.concoord_reference()[0])} {info.object_id} {info.version}"
-        command = msgspec.structs.replace(command, upgrade_id=text.encode())
+    last = ""
+    if command.force:
+        last = max(family.concoord_info().ensembles)
+        last_shard = family.concoord_shards()[last]
+        info = last_shard.concoord_look_up()
+        ensemble_id, _ = last_shard.concoord_reference()
+        upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"
+        command = msgspec.structs.replace(command, upgrade_id=upgrade_id.encode())
     family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
     family.concoord_update(family.concoord_look_up())
 
@@ -125,18 +139,18 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
     stored = client.call(
         Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
     )
-    spares = _own_versions(place for place in stored if package_of(place) == package)
+    spares = _encode_own_versions(place for place in stored if package_of(place) == package)
     while True:
         try:
-            return _upgraded(client.call(msgspec.structs.replace(command, spares=spares, lists_cancelled=True)))
+            return _read_answer(client.call(msgspec.structs.replace(command, spares=spares, lists_cancelled=True)))
         except OtherPython as error:
-            missing = _own_versions([error.full_name])
-            if missing.keys() <= spares.keys():
+            missing = _encode_own_versions([error.full_name])
+            if missing.keys() <= spares.keys():  # This process has nothing new to send.
                 raise
             spares.update(missing)
 
 
-def _upgraded(answer: Any) -> ObjectInfo:
+def _read_answer(answer: Any) -> ObjectInfo:
     """Return the ``ObjectInfo`` in the answer to an upgrade, and warn of the tasks that the upgrade has cancelled."""
     info: ObjectInfo
     info, cancelled = answer if type(answer) is tuple else (answer, {})  # Release 0.4.0 has no tasks.
@@ -147,13 +161,19 @@ def _upgraded(answer: Any) -> ObjectInfo:
     return info
 
 
-def _by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
+def _encode_by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
     return {described.about.class_id: described.encoded for described in map(encode_for_ensemble, classes)}
 
 
-def _own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
-    found = (found_at(*place.partition(":")[::2]) for place in places)
-    return _by_id(each for each in found if isinstance(each, type))
+def _encode_own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
+    """Encode this process's classes at these places, "module:Class". Skip those that it has not imported."""
+    classes = []
+    for place in places:
+        module, _, qualified_name = place.partition(":")
+        cls = found_at(module, qualified_name)
+        if isinstance(cls, type):
+            classes.append(cls)
+    return _encode_by_id(classes)
 
 
 def confirm_upgrade(client: Client, info: ObjectInfo) -> None:

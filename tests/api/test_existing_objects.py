@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.api import decorator
+from concoord_ray.api import creation, spread_families
 from concoord_ray.config import Config
 from tests.state_machine.log import Log, result
 
@@ -26,9 +26,10 @@ def ensemble(monkeypatch: pytest.MonkeyPatch) -> None:
     tracker = SimpleNamespace(note_task=lambda _: None)
     client = SimpleNamespace(call=lambda command: result(caller.ask(command)), tracker=tracker)
     connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="default", ensemble="here", config=Config()))
-    monkeypatch.setattr(decorator, "attach_or_init", lambda _: connection)
-    monkeypatch.setattr(decorator, "has_ray", lambda: False)
-    monkeypatch.setattr(decorator, "warn_of_libraries", lambda *_: None)
+    monkeypatch.setattr(creation, "attach_or_init", lambda _: connection)
+    monkeypatch.setattr(spread_families, "has_ray", lambda: False)
+    monkeypatch.setattr("concoord_ray.api.ensemble.has_ray", lambda: False)
+    monkeypatch.setattr(creation, "warn_of_libraries", lambda *_: None)
 
 
 def gpus(*args: Any, **kwargs: Any) -> Any:

@@ -68,13 +68,15 @@ def test_each_process_finds_a_key_in_the_same_ensemble(
 def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> None:
     first, second = (other, [*KEYS]) if is_first else ([*KEYS], other)
     counters(first)
-    for race in (patch("concoord_ray.api.decorator.find_complete", return_value=None), nullcontext()):
+    for race in (patch("concoord_ray.api.spread_families._find_complete", return_value=None), nullcontext()):
         with race, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)
     if other == ["0", "c"]:
         left_in = "a" if is_first else "0"
         assert concoord.list_objects(ensemble=left_in) == []
-        racing = patch.multiple("concoord_ray.api.decorator", find_complete=lambda *_: None, _lacks=lambda *_: True)
+        racing = patch.multiple(
+            "concoord_ray.api.spread_families", _find_complete=lambda *_: None, _lacks_name=lambda *_: True
+        )
         with racing, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)
         with pytest.raises(concoord.ConfigurationError, match="not complete"):

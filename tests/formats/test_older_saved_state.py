@@ -282,7 +282,7 @@ def test_after_a_shutdown_a_new_run_begins_with_the_newest_snapshot(stopped: Sto
     stopped.write(OF_A_SHUTDOWN[case])
     update = stopped.update()
     plan = update.run.plan
-    assert (update.run.release, update.run.view, update._found.saved.next_slot) == (RELEASE, None, stopped.slot)
+    assert (update.run.release, update.run.view, update._last_snapshot.saved.next_slot) == (RELEASE, None, stopped.slot)
     assert (plan.ensemble, plan.replaced) == ("here", ("here",))
     assert plan.data_name not in ("", "here")
     assert plan.generation > 7

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api.decorator import ReplicatedClass
+from concoord_ray.api.creation import ReplicatedClass
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
 from concoord_ray.pickling import code_versions, values
 from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, Keep, Keeping, encode_message

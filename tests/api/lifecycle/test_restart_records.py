@@ -19,7 +19,7 @@ from tests.api.lifecycle.conftest import Cluster, holder
 def runs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> tuple[Plan, Plan]:
     """A run that serves, and the run of a restart that waits beside it."""
     concoord.init("here")
-    old = restart_members._serving("here")
+    old = restart_members._serving_run("here")
     new = restart_members._next_plan(old, {"max_objects": 5, "replicas": None}, new_secret=False)
     assert gcs.replace_beside("here", None, Run(new))
     members.await_members(new, math.inf)
@@ -62,7 +62,7 @@ def test_only_the_named_settings_change(runs: tuple[Plan, Plan]) -> None:
     old, new = runs
     assert (new.config, new.clients_id) == (replace(old.config, max_objects=5), old.clients_id)
     assert new.generation > old.generation
-    run = restart_members._serving("here")
+    run = restart_members._serving_run("here")
     for refused in ({"archive": "s3://other"}, {"max_frame_bytes": 1 << 20}, {"misspelt": 1}, {"session_ttl_s": 0.1}):
         with pytest.raises(concoord.ConfigurationError, match=next(iter(refused))):
             restart_members._next_plan(run, dict(refused), new_secret=False)
