@@ -1,8 +1,8 @@
 """See to it that a suspended frame has only values that a snapshot can hold. Any other would cost its object.
 
 A value that is known to be harmless is replaced: a traceback by None, and the iterator of a dict by one that can be
-pickled. Any other is unbound if the function does not seem to read it again, as a ``re.Match`` that was left over.
-Otherwise the await raises TypeError.
+pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a ``re.Match`` that was
+left over. Otherwise the await raises TypeError.
 
 This runs at every suspension, so it looks only at the first ``_BUDGET`` parts of a value. What it misses is found by
 the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
@@ -13,23 +13,22 @@ from __future__ import annotations
 import asyncio
 import gc
 import pickle
-import re
-import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import chain, count, islice
+from itertools import chain, islice
 from types import BuiltinMethodType, CellType, CoroutineType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import Any
 
 from concoord_ray.coroutines import asyncio_private
-from concoord_ray.coroutines.frames import Frame, arguments_of, function_of, has_begun
+from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun
+from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, current
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
+#: How many parts of one value a suspension looks at.
 _BUDGET = 100
 
 #: These are state in their own right, or code.
@@ -39,46 +38,61 @@ _TRUSTED = (
 )
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
-#: The ``__reduce__`` of these types is quick, and gives their parts.
-_WRAPPING = frozenset({enumerate, zip, map, filter})
 _SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([])
-_REDUCED = _WRAPPING | {range, slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
-
-#: Python's iterators that notice a change of their container, each with what it yields of a dict.
-_FOLLOWING: dict[type, str] = {type(iter(set())): "keys", type(iter(deque())): "keys"}
-for _view in ("keys", "values", "items"):
-    _FOLLOWING[type(iter(getattr({}, _view)()))] = _view
-_ORDERED_ITERATOR: type = type(iter(OrderedDict()))
+#: The ``__reduce__`` of these types is quick, and gives their parts.
+_REDUCED = WRAPPERS | {range, slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
 
 
-def keep_values(frame: Frame) -> bool:
-    """Leave only picklable values in a frame that was just suspended. Return whether its await has to raise instead.
+def keep_values(frames: list[Frame]) -> bool:
+    """Leave only picklable values in the frames of a task that was just suspended.
 
-    The frame then keeps its values for the moment, so that a ``with`` statement can close its file. That happens only
-    once, or a loop that catches the error would never end.
+    Return True if an await has to raise instead. Its frame then keeps its values for the moment, so that a ``with``
+    statement can close its file. That happens only once for each frame, or a loop that catches the error would never
+    end.
     """
-    site = frame.site
-    for key in frame.saved.keys() - site.saved:
-        del frame.saved[key]
-    needed = ""
+    _replace_iterators(frames)
+    return any(map(_unbind_or_refuse, frames))
+
+
+def _replace_iterators(frames: list[Frame]) -> None:
+    """Forget the saved values of finished statements, and make the iterators of running loops picklable."""
+    replacements: Replacements = {}
+    for frame in frames:
+        for key in frame.saved.keys() - frame.site.saved:
+            del frame.saved[key]
+        for key, value in frame.saved.items():
+            if type(value) not in PLAIN_TYPES:
+                frame.saved[key] = picklable(value, replacements)
+    if not replacements:
+        return
+    # A variable may have the iterator of a loop, which is used up now: ``for key in keys: ...``, then ``next(keys)``.
+    for frame in frames:
+        for name, value in _variables(frame):
+            if identity(value) in replacements:
+                frame.cells[name].cell_contents = picklable(value, replacements)
+
+
+def _unbind_or_refuse(frame: Frame) -> bool:
+    """Unbind the unpicklable values of a frame, unless it needs one. Then set its ``refusal``, and return True."""
+    refusal = ""
     lost_keys = []
     for key, value in frame.saved.items():
-        if type(value) not in PLAIN_TYPES:
-            frame.saved[key] = _replaced(value)
-            if (culprit := _unpicklable_part(frame.saved[key])) is not None:
-                lost_keys.append(key)
-                needed = _complaint(frame, "a value of this statement, or of a for or with around it,", culprit)
-    lost = {}
+        if type(value) not in PLAIN_TYPES and (culprit := _unpicklable_part(value)) is not None:
+            lost_keys.append(key)
+            refusal = _complaint(frame, "a value of this statement, or of a for or with around it,", culprit)
+    lost_variables = {}
     for name, value in _variables(frame):
-        kept = frame.cells[name].cell_contents = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
+        kept = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
+        frame.cells[name].cell_contents = kept
         if (culprit := _unpicklable_part(kept)) is not None:
-            lost[name] = _complaint(frame, f"the variable {name!r}", culprit)
-            needed = lost[name] if name in site.read_later else needed
-    if needed and not frame.was_refused:
-        frame.refusal = needed
+            lost_variables[name] = _complaint(frame, f"the variable {name!r}", culprit)
+            if name in frame.site.read_later:
+                refusal = lost_variables[name]
+    if refusal and not frame.was_refused:
+        frame.refusal = refusal
         frame.was_refused = True
         return True
-    _unbind(frame, lost, lost_keys)
+    _unbind(frame, lost_variables, lost_keys)
     return False
 
 
@@ -101,15 +115,15 @@ def _unbind(frame: Frame, variables: dict[str, str], keys: list[int]) -> None:
 def _variables(frame: Frame) -> Iterator[tuple[str, Any]]:
     """Yield the variables that are bound, and are not of the simplest types."""
     for name, cell in frame.cells.items():
-        for value in gc.get_referents(cell):
+        for value in gc.get_referents(cell):  # An empty cell has none, and ``cell_contents`` would raise.
             if type(value) not in PLAIN_TYPES:
                 yield name, value
 
 
-def _complaint(frame: Frame, what: str, culprit: type | None) -> str:
-    found = "a value" if culprit is None else f"a {culprit.__name__}"
+def _complaint(frame: Frame, value: str, culprit: type | None) -> str:
+    part = "a value" if culprit is None else f"a {culprit.__name__}"
     return (
-        f"The await in {frame.place} cannot keep {what} since that has {found}, which cannot be pickled. A suspended "
+        f"The await in {frame.place} cannot keep {value} since that has {part}, which cannot be pickled. A suspended "
         f"method is part of every snapshot. Keep a list or other plain data instead, or make the value after the await."
     )
 
@@ -158,6 +172,7 @@ def _parts_of(value: Any) -> Any:
         return value.args, vars(value), value.__cause__
     is_ordinary = kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__
     if kind in _REDUCED or (is_ordinary and not issubclass(kind, (list, dict))):
+        # All that follows the function which makes the value: its arguments and its state.
         return or_nothing(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
     return None
 
@@ -166,90 +181,3 @@ def _without_tracebacks(value: Any) -> Any:
     if type(value) is tuple and len(value) <= _BUDGET and TracebackType in map(type, value):
         return tuple(map(_without_tracebacks, value))
     return None if type(value) is TracebackType else value
-
-
-def _replaced(value: Any) -> Any:
-    """Return an iterator that can be pickled, and goes on as ``value`` would. Return any other value unchanged."""
-    kind = type(value)
-    if kind in _FOLLOWING or kind is _ORDERED_ITERATOR:
-        return _FollowingIterator.in_place_of(value)
-    if asyncio_private.is_as_completed(value):
-        return _completions(value)
-    if kind is count and sys.version_info >= (3, 12) and re.fullmatch(r"count\(-?\d+\)", repr(value)):
-        return iter(range(int(repr(value)[6:-1]), sys.maxsize))  # Python has stopped pickling ``itertools``.
-    if kind in _WRAPPING:
-        make, parts, *state = value.__reduce__()
-        replaced = tuple(map(_replaced, parts))
-        if any(new is not old for new, old in zip(replaced, parts, strict=True)):
-            value = make(*replaced)
-            if state:  # ``strict=True``.
-                value.__setstate__(*state)
-    return value
-
-
-def _completions(generator: Any) -> Iterator[Any]:
-    """Replace the generator of ``as_completed``, which yields coroutines of one function without parameters."""
-    coroutines = list(generator)
-    functions = [function_of(coroutine) for coroutine in coroutines]
-    for coroutine in coroutines:
-        coroutine.close()
-    return map(_called, functions)
-
-
-@stored("called")
-def _called(function: Callable[[], Any]) -> Any:
-    return function()
-
-
-@stored("FollowingIterator")
-class _FollowingIterator:
-    """The rest of a loop over a dict, a set or a deque. Like Python's iterator, it raises if the size has changed."""
-
-    def __init__(self, container: Any, keys: list[Any], view: str) -> None:
-        self._container = container
-        self._size = len(container)
-        self._keys = deque(keys)
-        self._view = view
-
-    @classmethod
-    def in_place_of(cls, iterator: Any) -> Any:
-        containers = [part for part in gc.get_referents(iterator) if isinstance(part, (dict, set, frozenset, deque))]
-        if not containers:  # It is exhausted.
-            return iter(())
-        container = containers[0]
-        try:
-            rest = list(iterator)
-        except RuntimeError:  # The loop has changed the container already, which its next turn has to report.
-            changed = cls(container, [], "keys")
-            changed._size = -1
-            return changed
-        keys = list(container)[len(container) - len(rest) :]
-        view = _FOLLOWING.get(type(iterator)) or _view_of(container, keys, rest)
-        return cls(container, rest if view == "keys" else keys, view)
-
-    def __iter__(self) -> _FollowingIterator:
-        return self
-
-    def __next__(self) -> Any:
-        container = self._container
-        if len(container) != self._size or (self._keys and self._view != "keys" and self._keys[0] not in container):
-            name = "dictionary" if isinstance(container, dict) else type(container).__name__
-            raise RuntimeError(f"{name} changed size during iteration")
-        if not self._keys:
-            raise StopIteration
-        key = self._keys.popleft()
-        if self._view == "keys":
-            return key
-        return container[key] if self._view == "values" else (key, container[key])
-
-
-def _view_of(ordered: Any, keys: list[Any], rest: list[Any]) -> str:
-    """Return what an iterator of an OrderedDict has yielded. All have one type, even those that go backwards."""
-    pairs = list(zip(keys, rest, strict=True))
-    if all(item is ordered[key] and item is not key for key, item in pairs):
-        return "values"
-    if all(
-        type(item) is tuple and len(item) == 2 and item[0] is key and item[1] is ordered[key] for key, item in pairs
-    ):
-        return "items"
-    return "keys"

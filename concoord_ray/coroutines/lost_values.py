@@ -15,34 +15,49 @@ from typing import Any, NoReturn
 
 from concoord_ray.coroutines import asyncio_private, kept_values
 from concoord_ray.coroutines.frames import Frame, frame_for
+from concoord_ray.coroutines.iterators import FollowingIterator
 from concoord_ray.coroutines.loop import LOOP, Callback
 from concoord_ray.coroutines.pickles import reset_future
 from concoord_ray.coroutines.tasks import Task
 from concoord_ray.protocol.tags import stored
 
-_Test = Callable[[Any], bool]
+_Predicate = Callable[[Any], bool]
 
 
-def drop_unpicklable(holder: Any, is_unpicklable: _Test) -> str:
-    """Drop the unpicklable values of a frame, a future or a callback. Return its description, or "" if it had none."""
+def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
+    """Drop the unpicklable values of a frame, an iterator, a future or a callback.
+
+    Return the holder's description, or "" if it had none.
+    """
     kind = type(holder)
     if kind is Frame:
         return holder.place if kept_values.unbind_unpicklable(holder, is_unpicklable) else ""
     if kind is Callback:
         return _drop_call(holder, is_unpicklable)
+    if kind is FollowingIterator:  # The test of its frame has skipped it, as it skips all objects of this package.
+        return _drop_iterated(holder, is_unpicklable)
     if not issubclass(kind, asyncio.Future) or holder.get_loop() is not LOOP:
         return ""
     if holder.done():
         return _drop_outcome(holder, is_unpicklable)
-    lost = [
+    descriptions = [
         _drop_done_callbacks(holder, is_unpicklable),
         _drop_gathered(holder, is_unpicklable),
         _drop_arguments(holder, is_unpicklable),
     ]
-    return max(lost)
+    return max(descriptions)  # Any that is not empty will do.
 
 
-def _drop_call(callback: Callback, is_unpicklable: _Test) -> str:
+def _drop_iterated(iterator: FollowingIterator, is_unpicklable: _Predicate) -> str:
+    """Let a ``for`` loop raise in its next turn."""
+    if not is_unpicklable(iterator.contents):
+        return ""
+    name = "a suspended for loop"
+    iterator.drop_contents(_complaint(f"an item of {name}"))
+    return name
+
+
+def _drop_call(callback: Callback, is_unpicklable: _Predicate) -> str:
     """Let a callback raise. The futures that it was given get the error too, since it was probably to set them."""
     if _holds_only_futures(callback.function) or not is_unpicklable((callback.function, callback.args)):
         return ""
@@ -54,7 +69,7 @@ def _drop_call(callback: Callback, is_unpicklable: _Test) -> str:
     return name
 
 
-def _drop_outcome(future: Any, is_unpicklable: _Test) -> str:
+def _drop_outcome(future: Any, is_unpicklable: _Predicate) -> str:
     """Put a TypeError in the place of a result or an exception."""
     state = asyncio_private.state_of(future)
     has_failed = state.exception is not None
@@ -65,11 +80,11 @@ def _drop_outcome(future: Any, is_unpicklable: _Test) -> str:
     text = _complaint(f"the {'exception' if has_failed else 'result'} of {name} (a {type(value).__name__})")
     reset_future(future, state._replace(result=None, exception=TypeError(text)))
     if not has_failed:
-        asyncio_private.attributes_of(future)["lost_result"] = text
+        asyncio_private.attributes_of(future)["lost_result"] = text  # For ``_drop_gathered``.
     return name
 
 
-def _drop_done_callbacks(future: Any, is_unpicklable: _Test) -> str:
+def _drop_done_callbacks(future: Any, is_unpicklable: _Predicate) -> str:
     """Let the callbacks of a future raise."""
     state = asyncio_private.state_of(future)
     name = ""
@@ -82,7 +97,7 @@ def _drop_done_callbacks(future: Any, is_unpicklable: _Test) -> str:
     return name
 
 
-def _drop_gathered(future: Any, is_unpicklable: _Test) -> str:
+def _drop_gathered(future: Any, is_unpicklable: _Predicate) -> str:
     """Let a ``gather`` raise if a child has lost its result. It would return the TypeError as if that were the result.
 
     It has seen that child succeed already, and does not look again.
@@ -95,7 +110,7 @@ def _drop_gathered(future: Any, is_unpicklable: _Test) -> str:
     return name
 
 
-def _drop_arguments(task: Any, is_unpicklable: _Test) -> str:
+def _drop_arguments(task: Any, is_unpicklable: _Predicate) -> str:
     """Let a task raise that has not begun and has no frame, because its function has no await."""
     if not isinstance(task, Task) or type(task.coroutine) is not CoroutineType or not is_unpicklable(task.coroutine):
         return ""
@@ -121,10 +136,10 @@ def _name_of_callback(function: Any) -> str:
     return f"the callback {name}" + ("" if code is None else f" at {code.co_filename}:{code.co_firstlineno}")
 
 
-def _complaint(what: str) -> str:
+def _complaint(value: str) -> str:
     return (
-        f"The event loop could not keep {what}, since that cannot be pickled. What the loop holds between two calls is "
-        f"part of every snapshot. Use a list or other plain data instead."
+        f"The event loop could not keep {value}, since that cannot be pickled. What the loop holds between two calls "
+        f"is part of every snapshot. Use a list or other plain data instead."
     )
 
 

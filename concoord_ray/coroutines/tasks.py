@@ -188,7 +188,7 @@ class Task(Future, Owned):
                 frame.close()
             raise error
         result = frame.run(error) if is_frame else run_to_end(frame)
-        while is_frame and frame.awaited is not None and any(map(keep_values, frame.chain())):
+        while is_frame and frame.awaited is not None and keep_values(self.frames):
             result = frame.run(asyncio.CancelledError())
         if is_frame and frame.awaited is not None:
             self._wait_for(self.frames[-1].awaited)

@@ -78,6 +78,10 @@ class Holder:
         asyncio.get_running_loop().call_soon(future.set_result, numbers())
         return await asyncio.gather(future)
 
+    async def loops(self) -> None:
+        for _ in enumerate({**dict.fromkeys(range(1000)), "last": numbers()}):
+            await asyncio.sleep(1)
+
     async def uses_at_once(self) -> int:
         made, total = await asyncio.gather(self._make(), self._add(numbers()))
         return sum(made) + total
@@ -128,6 +132,7 @@ def client(log: SweptLog) -> Client:
         ("awaits_later", "the result of the task _make"),
         ("sleeps", "an argument or a variable of the callback"),
         ("wakes_late", "the result of a future"),
+        ("loops", "an item of a suspended for loop"),
         ("starts_late", "an argument of the task _add"),
         ("starts_frame_late", r"_add_later at .*test_lost_values.py:\d+ cannot keep the variable 'items'"),
     ],
