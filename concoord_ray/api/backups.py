@@ -15,7 +15,7 @@ from concoord_ray.api.restore_sources import split_url
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.initial_snapshot import OnProgress, step, unobserved
+from concoord_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
 from concoord_ray.disk.durable_writes import machine_faults, make_directory
 from concoord_ray.disk.snapshot_format import checked_target, file_pieces, write_file
 from concoord_ray.errors import ConfigurationError, QuorumLost
@@ -29,7 +29,7 @@ _LOOK_AGAIN_S = 0.1
 
 
 def backup(
-    path: str | Path, name: str | None = None, *, timeout_s: float = 120.0, progress: OnProgress = unobserved
+    path: str | Path, name: str | None = None, *, timeout_s: float = 120.0, progress: OnProgress = ignore_progress
 ) -> int:
     """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
 
@@ -62,9 +62,9 @@ def backup(
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)
     plan = current_run(connection_to(name).plan).plan
-    with step(progress, "Taking a snapshot"):
+    with reporting_step(progress, "Taking a snapshot"):
         _, snapshot = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
-    with step(progress, "Writing the backup"):
+    with reporting_step(progress, "Writing the backup"):
         write(snapshot)
     head = snapshot_header(snapshot)
     for gap in head.gaps:

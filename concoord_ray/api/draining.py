@@ -14,7 +14,7 @@ import ray
 
 from concoord_ray.api.resizing import has_former_members
 from concoord_ray.archive.ownership import Reason, holds_up_drain
-from concoord_ray.cluster import gcs, gcs_notes, member_requests, placement, ray_nodes
+from concoord_ray.cluster import gcs, gcs_notes, member_requests, placement_warnings, ray_nodes
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.members import is_cluster_ending
 from concoord_ray.cluster.placement import Observed
@@ -106,7 +106,7 @@ def _why_needed(run: Run, node_id: str) -> str:
     plan = run.plan
     if run.phase is Phase.ENDING:
         return ""
-    if run.ownership is not None and holds_up_drain(run.ownership, is_cluster_ending(plan.config)):
+    if run.ownership is not None and holds_up_drain(run.ownership, is_drained=is_cluster_ending(plan.config)):
         if run.is_guest:
             return "its members could still take the archive over"
         return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
@@ -114,5 +114,5 @@ def _why_needed(run: Run, node_id: str) -> str:
         return ""
     layout = gcs.find_layout(plan)
     reports = member_requests.describe(plan, layout.members(plan.config)).reports
-    reason = placement.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
+    reason = placement_warnings.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
     return reason or ("former members are being stopped" if has_former_members(plan) else "")

@@ -34,11 +34,7 @@ from concoord_ray.client_on_ray.ensemble_connection import (
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.cluster.settings import (
-    check_implicit_start,
-    config_of,
-    with_environment,
-)
+from concoord_ray.cluster.settings import check_implicit_start, config_of, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.handover import desired_state

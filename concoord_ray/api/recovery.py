@@ -35,15 +35,9 @@ from concoord_ray.api.restore_sources import checked_time, own_archive
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to, detach
 from concoord_ray.cluster import gcs, member_requests, ray_nodes, run_plan
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.initial_snapshot import (
-    OnProgress,
-    Restored,
-    check_kept_calls,
-    retry_missing_code,
-    unloaded,
-    unobserved,
-)
+from concoord_ray.cluster.initial_snapshot import Restored, check_kept_calls, open_snapshot, retry_missing_code
 from concoord_ray.cluster.members import await_nodes, build, destroy
+from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of, with_environment
 from concoord_ray.cluster.state_on_disks import find_replaced
@@ -76,7 +70,7 @@ def recover(
     at: datetime | None = None,
     force: bool = False,
     timeout_s: float = 120.0,
-    progress: OnProgress = unobserved,
+    progress: OnProgress = ignore_progress,
     **settings: Any,
 ) -> Ensemble:
     """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
@@ -253,7 +247,7 @@ def _last_token(old: Plan | None, saved: SavedState) -> int:
     """
     reports = () if old is None else member_requests.describe(old, gcs.members_of(old)).reports.values()
     logged = (decode_outline(value).last_token for value in saved.values[-1:])
-    return max([unloaded(saved).state.last_token, *logged, *(report.last_token for report in reports)])
+    return max([open_snapshot(saved).state.last_token, *logged, *(report.last_token for report in reports)])
 
 
 def _describe_loss(old: Plan, saved: SavedState) -> str:

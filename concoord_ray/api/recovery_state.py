@@ -16,7 +16,7 @@ from concoord_ray.api.restore_sources import checked_source, flush_if_recent, re
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import NO_STATE, RunInfo
 from concoord_ray.cluster import gcs, member_requests
-from concoord_ray.cluster.initial_snapshot import OnProgress, unobserved
+from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.run_plan import Plan, Rescued
 from concoord_ray.cluster.state_on_disks import find_in_temp_dirs, find_saved
 from concoord_ray.errors import ConcoordError, ConfigurationError
@@ -89,7 +89,7 @@ def furthest_state(old: Plan, until_s: float) -> RecoveredState:
         return best
     has_served = gcs.find_view(old) is not None
     if old.config.archive and has_served:
-        return _state_in(old.config.archive, old.name, None, unobserved)
+        return _state_in(old.config.archive, old.name, None, ignore_progress)
     if old.is_first or has_served:
         reason = f"No replica of {old.name!r} is alive and has any state"
     else:
@@ -151,7 +151,9 @@ def _rescued_states(old: Plan) -> list[RecoveredState]:
             f"A recovery of the ensemble {old.name!r} has not finished, and its state is in {old.rescued}, which is "
             f"not on this machine. Call recover() there, or copy the directory and give its path as source=."
         )
-    saved = msgspec.structs.replace(read_source(old.rescued.path, old.name, None, unobserved).saved, config=old.config)
+    saved = msgspec.structs.replace(
+        read_source(old.rescued.path, old.name, None, ignore_progress).saved, config=old.config
+    )
     return [RecoveredState(saved, f"what an earlier recovery had kept in {old.rescued}", rescued=old.rescued)]
 
 

@@ -13,8 +13,8 @@ import msgspec
 from concoord_ray.api.health import EnsembleStatus, await_answer, gather_status
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import environment, gcs, named_actors
+from concoord_ray.cluster.layout import Layout, PendingResize
 from concoord_ray.cluster.members import await_nodes
-from concoord_ray.cluster.placement import Layout, PendingResize
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.errors import (

@@ -50,7 +50,7 @@ from concoord_ray.cluster import (
     run_plan,
 )
 from concoord_ray.cluster.gcs import Phase, Run
-from concoord_ray.cluster.initial_snapshot import check_kept_calls, replayed, retry_missing_code, unloaded
+from concoord_ray.cluster.initial_snapshot import check_kept_calls, open_snapshot, replay_log, retry_missing_code
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.cluster.state_on_disks import delete_stored
@@ -258,9 +258,9 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     slot = max(report.applied_slot for report in replicas)
     saved = SavedState.of(member_requests.snapshot_of(old, index, slot, _left_s(until_s)))
     check_kept_calls(saved, f"the ensemble {old.name!r}")
-    quarantined_before = {quarantine.object_id for quarantine in unloaded(saved).quarantined}
+    quarantined_before = {quarantine.object_id for quarantine in open_snapshot(saved).quarantined}
     with_empty_slot = replace(saved, values=(value_with(()),))  # Faults are found only when a slot is executed.
-    tried = unloaded(SavedState.of(replayed(plan, 0, with_empty_slot, until_s)))
+    tried = open_snapshot(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
     failed = [quarantine for quarantine in tried.quarantined if quarantine.object_id not in quarantined_before]
     if failed:
         raise ConfigurationError(
@@ -277,7 +277,7 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     controller = create_controller(plan)
     ray.get(controller.wake.remote(), timeout=_left_s(until_s))
     while (run := _serving_run(plan.name, old.run_id)).ownership is not None:
-        if gcs.change_ownership(run, ownership.after(run.ownership, Release(successor))):
+        if gcs.change_ownership(run, ownership.record_before_step(run.ownership, Release(successor))):
             break
     controller.wake.remote()
     _await(lambda: _has_released(old), until_s, "The release")
@@ -285,7 +285,7 @@ def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: flo
     claim = Begin(OwnershipState.CLAIMING, plan.ensemble, Secret.KEPT)
     if last is None or last.successor != successor or run.ownership is None:
         raise ConfigurationError("Another cluster has taken its archive meanwhile.")
-    record = ownership.begun(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
+    record = ownership.record_of_new_run(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
     _change_places(old, plan, lambda waiting: waiting.with_ownership(record))
     controller.wake.remote()
     for member in _running_with_role(old, Role.REGISTRY):  # Their clients then ask Ray.

@@ -15,7 +15,7 @@ from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import Manifest, RunInfo
 from concoord_ray.archive.point_in_time import state_at
-from concoord_ray.cluster.initial_snapshot import OnProgress, step
+from concoord_ray.cluster.progress import OnProgress, reporting_step
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.disk.snapshot_format import parse_file, read_file
@@ -94,7 +94,7 @@ def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgre
         if (in_directory := read_saved(source)) is None:
             raise ConfigurationError(f"source={str(source)!r}: it has no sound snapshot, and no log from slot 0.")
         return SourceState(in_directory, str(source))
-    with step(progress, "Reading the backup"):
+    with reporting_step(progress, "Reading the backup"):
         if isinstance(source, Path):
             _, snapshot = read_file(source)
         else:

@@ -23,7 +23,8 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
 from concoord_ray.cluster import gcs, ray_nodes
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.initial_snapshot import OnProgress, replayed, step, unloaded, unobserved
+from concoord_ray.cluster.initial_snapshot import open_snapshot, replay_log
+from concoord_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
 from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
@@ -40,7 +41,7 @@ def restore(
     namespace: str | None = None,
     ensemble: str | None = None,
     timeout_s: float = 120.0,
-    progress: OnProgress = unobserved,
+    progress: OnProgress = ignore_progress,
 ) -> Handle[Any]:
     """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
 
@@ -81,8 +82,8 @@ def restore(
     flush_if_recent(plan, source, wall_ns)
     saved = read_source(source, plan.name, wall_ns, progress).saved
     if saved.values:  # The log after the snapshot runs user code, so a replica has to execute it.
-        saved = SavedState.of(replayed(plan, _choose_replaying_replica(run), saved, until_s, progress))
-    with step(progress, "Adding the object"):
+        saved = SavedState.of(replay_log(plan, _choose_replaying_replica(run), saved, until_s, progress))
+    with reporting_step(progress, "Adding the object"):
         info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
         client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
     return Handle(plan.name, plan.ensemble, link_shards(info))
@@ -108,7 +109,7 @@ def _choose_replaying_replica(run: Run) -> int:
 
 def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
     """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
-    machine = unloaded(saved)
+    machine = open_snapshot(saved)
     then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
     if (info := machine.objects.find(name)) is None:
         similar = get_close_matches(name, [other.name or "" for other in machine.objects.named()])

@@ -26,7 +26,7 @@ from concoord_ray.cluster.gcs import NameRecord, Run
 from concoord_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.cluster.members import build, check_disks, destroy
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.cluster.settings import check_agreement, for_restart, switch
+from concoord_ray.cluster.settings import check_agreement, for_restart, read_switch
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.handover import desired_state
@@ -101,7 +101,7 @@ def _start(
 
     Return None if the caller has to look again: the run was stopped meanwhile, or another release is still starting it.
     """
-    by_default = DesiredState.CALL if switch("takeover") is False else None
+    by_default = DesiredState.CALL if read_switch("takeover") is False else None
     claim = None
     while claim is None:
         claim = _claim_name(name, config, given, desired, by_default, until_s)

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from concoord_ray.archive.ownership import Reason
-from concoord_ray.cluster import gcs, gcs_notes, placement
+from concoord_ray.cluster import gcs, gcs_notes, placement_warnings
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.placement import Layout, Observed
+from concoord_ray.cluster.layout import Layout
+from concoord_ray.cluster.placement import Observed
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.executor_results import ExecutorLoad
 from concoord_ray.ray_private.self_test import untested_release
@@ -26,7 +27,7 @@ def member_warnings(observed: Observed) -> list[str]:
     """Return the warnings about members: missing or badly placed, short of memory, stuck, or of mixed releases."""
     reports = observed.reports.values()
     return [
-        *placement.warnings_of(observed),
+        *placement_warnings.warnings_of(observed),
         *_memory_warnings(reports),
         *_stall_warnings(reports),
         *_release_warnings(reports),
@@ -39,7 +40,7 @@ def member_notes(
     """Return the notes that follow from the members' reports. ``furthest`` is the leader's, if there is one."""
     reports = observed.reports.values()
     return (
-        *placement.notes_of(observed),
+        *placement_warnings.notes_of(observed),
         *_slow_method_notes(load),
         *_archive_notes(archive),
         *divergence_texts(furthest, are_warnings=False),

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import members, run_plan
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.initial_snapshot import check_kept_calls, retry_missing_code, unloaded
+from concoord_ray.cluster.initial_snapshot import check_kept_calls, open_snapshot, retry_missing_code
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.state_on_disks import find_last_snapshot
 from concoord_ray.handover.claiming import record_way_back
@@ -30,7 +30,7 @@ class UpdateFromDisks:
         """Read the snapshot, and plan the ``run``. This changes nothing. Raises OtherVersion if it does not suffice."""
         self._last_snapshot = find_last_snapshot(old)
         check_kept_calls(self._last_snapshot.saved, self._last_snapshot.origin)
-        state = unloaded(self._last_snapshot.saved).state
+        state = open_snapshot(self._last_snapshot.saved).state
         size = state.size or Size(old.config.acceptors, old.config.replicas)
         config = replace(old.config, acceptors=size.acceptors, replicas=size.replicas)
         members.await_nodes(old.name, config, size, until_s)

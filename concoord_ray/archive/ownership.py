@@ -8,7 +8,7 @@ Every other change is a ``Begin``: the run is replaced by a new one. That is how
 replaces an owner that has vanished, and stays on as a client after it has handed over. Its processes keep their
 sessions if the new run has the same ensemble id and secret.
 
-A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state by ``requested``, and waits.
+A user's ``init``, ``take_over`` or ``shutdown`` only changes the cluster's desired state, and waits.
 
 ``next_step`` is a pure function of the cluster's stored ``OwnershipRecord`` and of the ``Facts`` that it observes. So a
 process that crashes between two steps, or during one, goes on by calling it again. The facts may be out of date, which
@@ -318,7 +318,7 @@ class Release(msgspec.Struct, frozen=True):
 class End(msgspec.Struct, frozen=True):
     """Remove the cluster's run, and tell its clients. A cluster without a run refuses to begin one."""
 
-    why: EndReason = EndReason.SHUTDOWN
+    reason: EndReason = EndReason.SHUTDOWN
 
 
 Step = Wait | Begin | Follow | AskForHandOver | WithdrawRequest | ClaimAfter | Release | End
@@ -351,7 +351,7 @@ def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
     return _beside_owner(record, seen, last)
 
 
-def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release | End) -> OwnershipRecord:
+def record_before_step(record: OwnershipRecord, step: Follow | ClaimAfter | Release | End) -> OwnershipRecord:
     """Return the record that a cluster stores before it takes a step."""
     if isinstance(step, End):
         return replace(record, desired=DesiredState.LEAVE)
@@ -362,7 +362,7 @@ def after(record: OwnershipRecord, step: Follow | ClaimAfter | Release | End) ->
     return replace(record, state=OwnershipState.RELEASING, successor=step.successor)
 
 
-def begun(record: OwnershipRecord, step: Begin, run: RunInfo, last: Manifest | None) -> OwnershipRecord:
+def record_of_new_run(record: OwnershipRecord, step: Begin, run: RunInfo, last: Manifest | None) -> OwnershipRecord:
     """Return the record of ``run``, which the cluster begins by this step."""
     if step.state is OwnershipState.CLAIMING:
         start = step.source, 0 if last is None else last.number, record.deposed
@@ -382,7 +382,7 @@ def owner_to_join(record: OwnershipRecord, step: Step, seen: Facts) -> str:
     return ""
 
 
-def requested(record: OwnershipRecord, waits_for: str, desired: DesiredState | None) -> DesiredState:
+def desired_after_request(record: OwnershipRecord, waits_for: str, desired: DesiredState | None) -> DesiredState:
     """Return the desired state after a user's request. None is an ``init`` that does not mention ``takeover``."""
     if desired is DesiredState.LEAVE:
         return desired
@@ -395,7 +395,7 @@ def requested(record: OwnershipRecord, waits_for: str, desired: DesiredState | N
     return record.desired
 
 
-def withdrawn(record: OwnershipRecord, desired: DesiredState | None, earlier: DesiredState) -> DesiredState:
+def desired_after_failure(record: OwnershipRecord, desired: DesiredState | None, earlier: DesiredState) -> DesiredState:
     """Return the desired state after a request has failed. ``earlier`` is the one before that request.
 
     A ``take_over`` must not take effect at some later time. A shutdown can be taken back until the release begins.
@@ -412,17 +412,17 @@ def is_fulfilled(record: OwnershipRecord, waits_for: str, desired: DesiredState 
     return record.is_owner or (waits_for == Reason.SETTLED and desired is not DesiredState.OWN)
 
 
-def is_unattended(record: OwnershipRecord, has_controller: bool) -> bool:
+def is_unattended(record: OwnershipRecord, *, has_controller: bool) -> bool:
     """Return whether only users' processes act for a run. It has not served, so a shutdown removes it at once."""
     return record.is_claiming and not has_controller
 
 
-def may_finish_claim(record: OwnershipRecord, has_view: bool) -> bool:
+def may_finish_claim(record: OwnershipRecord, *, has_view: bool) -> bool:
     """Return whether any process can finish an unattended start, because its members need no more state."""
     return has_view or record.source is Source.NOTHING
 
 
-def holds_up_drain(record: OwnershipRecord, is_drained: bool) -> bool:
+def holds_up_drain(record: OwnershipRecord, *, is_drained: bool) -> bool:
     """Return whether a drain has to wait, because the cluster is giving up the archive or has yet to."""
     return record.state is OwnershipState.RELEASING or (is_drained and record.has_members)
 

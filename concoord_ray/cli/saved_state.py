@@ -20,7 +20,7 @@ from concoord_ray.archive.listing import Contents, list_archives
 from concoord_ray.cli.options import AddCommand, add_command, add_output_options, add_timeout, existing_plan
 from concoord_ray.cli.output import columns, show
 from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster.initial_snapshot import OnProgress
+from concoord_ray.cluster.progress import OnProgress
 from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import printable

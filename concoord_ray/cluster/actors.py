@@ -80,6 +80,8 @@ _KILLED_WITHIN_S = 10.0
 #: How often a registry checks that the reconciler exists.
 _RECONCILER_POLL_S = 10.0
 
+_TRIM_INTERVAL_S = 10.0
+
 
 def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
     """Import and return the class that implements a role.
@@ -146,7 +148,7 @@ class RoleActor:
         host = str(ray.util.get_node_ip_address())  # type: ignore[no-untyped-call]
         reservation, ports = reserve(host, _allowed_ports(decoded.config))  # As early as possible.
 
-        from concoord_ray.cluster.metrics_export import EventRecorder, report_starvation  # noqa: PLC0415
+        from concoord_ray.cluster.gcs_reports import EventRecorder, report_starvation  # noqa: PLC0415
         from concoord_ray.disk.console import CONSOLE  # noqa: PLC0415
         from concoord_ray.logs import ProcessLog  # noqa: PLC0415
         from concoord_ray.roles.process_priority import raise_priority  # noqa: PLC0415
@@ -187,7 +189,8 @@ class RoleActor:
             self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
-        from concoord_ray.cluster.metrics_export import Exporter, keep_trimming, report_start, with_limits  # noqa: PLC0415
+        from concoord_ray.cluster.gcs_reports import report_start  # noqa: PLC0415
+        from concoord_ray.cluster.metrics_export import Exporter, with_limits  # noqa: PLC0415
 
         try:
             role = _class_of(boot.role)(boot, process, self._discovery)
@@ -208,7 +211,7 @@ class RoleActor:
             exporter = Exporter(boot.name, f"{boot.role}-{ordinal_of(boot.index)}")
             exporting = exporter.keep_exporting(lambda: with_limits(role.measure(), role.messenger.own_report()))
             self._exporting = asyncio.get_running_loop().create_task(exporting)
-            self._trimming = asyncio.get_running_loop().create_task(keep_trimming())
+            self._trimming = asyncio.get_running_loop().create_task(_keep_trimming())
         return True
 
     async def _keep_starting(self, boot: Boot, process: ProcessInfo) -> None:
@@ -305,6 +308,16 @@ def _try_ray() -> None:
     for loss in [each for each in losses if each not in gcs_notes.find_losses()]:
         logger.warning("%s", loss)
     gcs_notes.set_losses(losses)
+
+
+async def _keep_trimming() -> None:
+    """Regularly return the memory of dropped slots and snapshots to the system."""
+    from concoord_ray.allocator import Trimmer  # noqa: PLC0415  # It would slow every first call.
+
+    trimmer = Trimmer()
+    while True:
+        await asyncio.sleep(_TRIM_INTERVAL_S)
+        await asyncio.to_thread(trimmer.trim)
 
 
 async def _keep_reconciler(plan: Plan, revive: Revive) -> None:

@@ -13,9 +13,9 @@ import ray
 
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.actors import Revive, create_member
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.member_requests import describe, wait_for_all
 from concoord_ray.cluster.named_actors import Key, find_actor, running_members
-from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.placement_groups import (
     find_groups,
     group_on,

@@ -55,7 +55,7 @@ def tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
     return len(found)
 
 
-def trouble(plan: Plan, report: ArchiveReport | None, outcome: str) -> Exception:
+def lag_error(plan: Plan, report: ArchiveReport | None, outcome: str) -> Exception:
     """Return the error for an archive that is behind: QuorumLost if no leader reports, else ArchiveUnavailable."""
     if report is None:
         return QuorumLost(f"The ensemble {plan.name!r} has no leader to write to {chain_of(plan)}. {outcome}")
@@ -75,7 +75,7 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
             return report
         has_waited = time.monotonic() > patient_until_s and (report is None or bool(report.error))
         if has_waited or time.monotonic() > until_s:
-            raise trouble(plan, report, outcome)
+            raise lag_error(plan, report, outcome)
         time.sleep(_LOOK_AGAIN_S)
 
 
@@ -95,7 +95,7 @@ def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
             if can_save:
                 tell_replicas(plan, "archive_snapshot", slot)
         if time.monotonic() > until_s:
-            raise trouble(plan, report, "If the cluster is deleted before that is repaired, those calls are lost.")
+            raise lag_error(plan, report, "If the cluster is deleted before that is repaired, those calls are lost.")
         time.sleep(_LOOK_AGAIN_S)
 
 

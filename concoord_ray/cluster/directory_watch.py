@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 
 from concoord_ray.cluster.discovery import RayDiscovery
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.named_actors import Key
-from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.net.sockets import ServerThread
 from concoord_ray.paxos.messages import Role

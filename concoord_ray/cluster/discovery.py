@@ -11,8 +11,8 @@ import ray
 from typing_extensions import override
 
 from concoord_ray.cluster import gcs
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.member_requests import DESCRIBE_TIMEOUT_S, decode_described
-from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.run_plan import NAMESPACE, Plan
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.cluster.placement import Layout
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion

@@ -9,14 +9,14 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import ray
 
 from concoord_ray.archive.chain import time_text
 from concoord_ray.cluster import gcs, member_requests, named_actors
+from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
@@ -32,21 +32,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.2
-
-#: A callback for the progress of slow work. Its arguments are a description, the amount done, and the total amount.
-OnProgress = Callable[[str, int, int], None]
-
-
-def unobserved(_what: str, _done: int, _total: int) -> None:
-    """Ignore progress."""
-
-
-@contextmanager
-def step(progress: OnProgress, what: str) -> Iterator[None]:
-    """Report the beginning and the end of work whose progress cannot be measured."""
-    progress(what, 0, 0)
-    yield
-    progress(what, 1, 1)
 
 
 class Restored(NamedTuple):
@@ -67,17 +52,19 @@ class Restored(NamedTuple):
         return f"slot {self.next_slot} ({time_text(self.wall_ns)})" if self.wall_ns else f"slot {self.next_slot}"
 
 
-def restored(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> Restored:
+def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = ignore_progress) -> Restored:
     """Replay ``saved``, and return the result as the initial state of the run that ``plan`` identifies.
 
     The run's members must have started, and have no view yet.
 
-    Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replayed``.
+    Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
     """
-    index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA) if saved.values else 0
-    machine = unloaded(SavedState.of(replayed(plan, index, saved, until_s, progress)) if saved.values else saved)
-    for each in machine.quarantined:
-        logger.warning("in the restored state of %r, %s", plan.name, each)
+    if saved.values:
+        index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
+        saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
+    machine = open_snapshot(saved)
+    for quarantine in machine.quarantined:
+        logger.warning("in the restored state of %r, %s", plan.name, quarantine)
     seed = machine.moved_to(plan.ensemble, plan.generation)
     return Restored(seed, machine.next_slot, machine.state.wall_ns, bool(machine.quarantined))
 
@@ -102,7 +89,7 @@ def retry_missing_code(client: Client) -> None:
         logger.warning("%r has not tried its missing code again; concoord.resume does that: %s", name, error)
 
 
-def unloaded(saved: SavedState) -> StateMachine:
+def open_snapshot(saved: SavedState) -> StateMachine:
     """Return the state in the snapshot of ``saved``, with all objects still pickled.
 
     Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
@@ -120,16 +107,18 @@ def check_kept_calls(saved: SavedState, origin: str) -> None:
     """Raise OtherVersion if the last release's snapshot has a part of its log in it, for a quarantined object."""
     if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
         return
-    machine = unloaded(saved)
+    machine = open_snapshot(saved)
     cases = machine.state.quarantines.cases
-    if waiting := [found for found in machine.quarantined if cases[found.object_id].incident]:
+    if waiting := [quarantine for quarantine in machine.quarantined if cases[quarantine.object_id].incident]:
         raise OtherVersion(
             f"The state in {origin} has answered calls that only concoord_ray {LAST_RELEASE} can replay, since "
             f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {LAST_RELEASE}."
         )
 
 
-def replayed(plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = unobserved) -> bytes:
+def replay_log(
+    plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = ignore_progress
+) -> bytes:
     """Have the replica at ``index`` replay ``saved``, apart from its own state, and return the resulting snapshot.
 
     Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.

@@ -26,8 +26,9 @@ from concoord_ray.cluster import (
     ray_nodes,
 )
 from concoord_ray.cluster.gcs import Phase, Run
-from concoord_ray.cluster.initial_snapshot import OnProgress, Restored, restored, unobserved
-from concoord_ray.cluster.placement import Layout
+from concoord_ray.cluster.initial_snapshot import Restored, restore_state
+from concoord_ray.cluster.layout import Layout
+from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
@@ -82,7 +83,7 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     nodes = ray_nodes.find_nodes(full)
     waiting = {index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full} if full else set()
     lost = {index for index, node in old.nodes.items() if node not in nodes}
-    gcs.change_layout(plan, old, placement.placed(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
+    gcs.change_layout(plan, old, placement.assign_nodes(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
     layout = gcs.find_layout(plan)
     if environment.is_inheritable(plan):
         apply_layout.realize(plan, layout, create_reconciler)
@@ -95,7 +96,7 @@ def build(
     plan: Plan,
     until_s: float,
     saved: SavedState | None = None,
-    progress: OnProgress = unobserved,
+    progress: OnProgress = ignore_progress,
     claim: Claimer = lambda *_: None,
     start_timeout_s: float = math.inf,
 ) -> Restored | None:
@@ -155,7 +156,7 @@ def _build(
     reports = _first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
     size = gcs.find_layout(plan).size
     members = gcs.members_of(plan)
-    state = None if saved is None else restored(plan, saved, until_s, progress)
+    state = None if saved is None else restore_state(plan, saved, until_s, progress)
     view = gcs.find_view(plan)
     first_slot = 0 if state is None else state.next_slot
     if view is None:

@@ -6,7 +6,7 @@ takes the successors into the view once they have caught up (``paxos.membership`
 replica needs them. So a move adds before it removes, and a new reconciler can continue it from the ``Layout`` alone.
 
 A node with members never scales down. So under an autoscaler the members stay on the head, unless the user has asked
-for more or the cluster can outlive its head (``_saves_nodes``).
+for more or the cluster can outlive its head (``saves_nodes``).
 
 Invariants:
 
@@ -21,7 +21,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
@@ -29,6 +29,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from concoord_ray.cluster.layout import Layout, PendingResize
 from concoord_ray.config import Config
 from concoord_ray.paxos.log import COPIES
 from concoord_ray.paxos.membership import Size, is_reached
@@ -66,7 +67,7 @@ class Node(msgspec.Struct, frozen=True):
         return self.labels.get(config.failure_domain, self.id)
 
 
-def _saves_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
+def saves_nodes(nodes: Mapping[str, Node], config: Config) -> bool:
     """Return whether members should use as few nodes as possible, so that the autoscaler can remove the other nodes."""
     asks_for_more = config.label_selector or config.failure_domain or config.placement == "STRICT_SPREAD"
     return not asks_for_more and any(node.is_default_node for node in nodes.values())
@@ -79,7 +80,7 @@ def sole_node(nodes: Mapping[str, Node], config: Config) -> Node | None:
     worker node would be lost too.
     """
     usable = (node for node in nodes.values() if node.is_default_node and node.has_room and not node.has_failed)
-    return next(usable, None) if _saves_nodes(nodes, config) else None
+    return next(usable, None) if saves_nodes(nodes, config) else None
 
 
 def usable_nodes(nodes: Mapping[str, Node], config: Config) -> list[Node]:
@@ -98,74 +99,6 @@ def matches(value: str | None, term: str) -> bool:
     """Return whether a label's value fits a term of Ray's label selectors: ``a``, ``!a``, ``in(a,b)``, ``!in(a,b)``."""
     listed = term.removeprefix("!").removeprefix("in(").removesuffix(")")
     return (value in [each.strip() for each in listed.split(",")]) != term.startswith("!")
-
-
-class PendingResize(msgspec.Struct, frozen=True):
-    """A resize that is not in the log yet. None leaves that number unchanged."""
-
-    acceptors: int | None = None
-    replicas: int | None = None
-    #: The node that new members should start on, if any.
-    node: str = ""
-
-
-class Layout(msgspec.Struct, frozen=True):
-    """The members that have actors, and their nodes. It includes every member that a view may name."""
-
-    size: Size
-    #: The node of each index, empty while it has none. An ordinal that is moving has several indices.
-    nodes: dict[int, str]
-    #: The size that was last set in the log. It is None after a start from disks, when that size is not known yet.
-    wanted: Size | None = None
-    #: The slot of the command that set ``wanted``; None once that size is reached.
-    resized_slot: int | None = None
-    request: PendingResize | None = None
-
-    @classmethod
-    def first(cls, config: Config) -> Layout:
-        """Return the layout of a new ensemble, without nodes."""
-        size = Size(config.acceptors, config.replicas)
-        return cls(size, {}, size).sized(size, config)
-
-    @property
-    def newest(self) -> list[int]:
-        """The index of the newest members of each ordinal, from ordinal 0 up. A move raises the index by 100."""
-        return sorted({ordinal_of(index): index for index in sorted(self.nodes)}.values(), key=ordinal_of)
-
-    @property
-    def is_resizing(self) -> bool:
-        """Whether a resize was asked for, and is not complete."""
-        return self.request is not None or self.resized_slot is not None
-
-    def predecessors(self, index: int) -> list[int]:
-        """Return the indices of the older members that the members at ``index`` are replacing in a move."""
-        return [other for other in self.nodes if other < index and ordinal_of(other) == ordinal_of(index)]
-
-    def roles(self, index: int, config: Config) -> list[Role]:
-        """Return the roles that have a member at an index."""
-        counts = zip((Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY), (*self.size, config.registries), strict=True)
-        return [role for role, count in counts if ordinal_of(index) < count]
-
-    def members(self, config: Config) -> list[tuple[Role, int]]:
-        """Return all acceptors, then replicas, then registries, each sorted by ordinal."""
-        indices = sorted(sorted(self.nodes), key=ordinal_of)
-        roles = (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)
-        return [(role, index) for role in roles for index in indices if role in self.roles(index, config)]
-
-    def at(self, nodes: Mapping[int, str]) -> Layout:
-        """Return a copy of this layout in which each member index in ``nodes`` is assigned to the given node id."""
-        return replace(self, nodes={**self.nodes, **nodes})
-
-    def without(self, indices: Collection[int]) -> Layout:
-        """Return a copy of this layout without the members that have these indices."""
-        return replace(self, nodes={index: node for index, node in self.nodes.items() if index not in indices})
-
-    def sized(self, size: Size, config: Config) -> Layout:
-        """Return a copy of this layout with other numbers of acceptors and replicas. Added members have no node yet."""
-        ordinals = range(max(*size, config.registries))
-        kept = {index: node for index, node in self.nodes.items() if ordinal_of(index) in ordinals}
-        added = sorted(set(ordinals) - set(map(ordinal_of, kept)))
-        return replace(self, size=size, nodes=kept | dict.fromkeys(added, ""))
 
 
 class Tolerance(NamedTuple):
@@ -319,7 +252,7 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
         peers = [other for at, other in others.items() if max(at, ordinal) < count]
         shared.append(sum(other.id == node.id for other in peers))
         shared.append(sum(other.domain(config) == node.domain(config) for other in peers))
-    sign = -1 if config.placement.endswith("PACK") or _saves_nodes(nodes, config) else 1
+    sign = -1 if config.placement.endswith("PACK") or saves_nodes(nodes, config) else 1
     return (*(sign * each for each in shared), node.labels.get(_MARKET_LABEL, "").lower() == "spot", node.has_gpus)
 
 
@@ -331,7 +264,7 @@ def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: C
     return sorted(fitting, key=lambda n: (n.has_failed, _cost(index, n, layout, nodes, config), n.is_head, n.id))
 
 
-def placed(layout: Layout, nodes: Mapping[str, Node], config: Config, preferred: str = "") -> Layout:
+def assign_nodes(layout: Layout, nodes: Mapping[str, Node], config: Config, preferred: str = "") -> Layout:
     """Return a copy of the layout in which members without a node get the best available node, if any fits."""
     for index in layout.newest:
         if not layout.nodes[index] and (found := [node.id for node in _candidates(index, layout, nodes, config)]):
@@ -346,7 +279,7 @@ def planned_tolerance(layout: Layout, nodes: Mapping[str, Node], config: Config)
     return _tolerance(members, layout.size.acceptors // 2 + 1, config)
 
 
-def stranded(seen: Observed) -> list[int]:
+def find_stranded(seen: Observed) -> list[int]:
     """Return the indices of the members that need a new node, but for which the cluster has no suitable node."""
     needy = [index for index in seen.layout.newest if seen.node_of(index) is None or seen.must_leave(index)]
     return [index for index in needy if not _candidates(index, seen.layout, seen.nodes, seen.config)]
@@ -366,7 +299,7 @@ def _restart_lost(seen: Observed) -> NewLayout | None:
     """Restart members that have no node. Each keeps its index, so it finds any data that it has on the new node."""
     old = seen.layout
     lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
-    new = placed(old.at(lost), seen.nodes, seen.config)
+    new = assign_nodes(old.at(lost), seen.nodes, seen.config)
     for index in new.newest if seen.leader is None else ():
         # Only replicas of the view can lead. So if such a replica was lost during its move, restart it on its
         # successor's node. It gets the state from that successor.
@@ -443,7 +376,7 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
     wanted = layout.wanted
     both = Size(*map(max, layout.size, wanted or layout.size, (request.acceptors or 1, request.replicas or 1)))
     if both != layout.size:
-        grown = placed(layout.sized(both, config), seen.nodes, config, request.node)
+        grown = assign_nodes(layout.sized(both, config), seen.nodes, config, request.node)
         return NewLayout(grown, f"growing to acceptors {both.acceptors}, replicas {both.replicas}")
     if layout.request is not None or (wanted is None and (len(view.acceptors), len(view.replicas)) != layout.size):
         return request
@@ -469,12 +402,12 @@ def _hand_over(seen: Observed, leader: int) -> HandOver | None:
 def _spread(seen: Observed) -> NewLayout | None:
     layout = seen.layout
     is_quiet = not layout.is_resizing and len(layout.nodes) == len(layout.newest)
-    if is_quiet and all(map(seen.all_serve, layout.nodes)) and (move := _best_move(seen, layout)):
+    if is_quiet and all(map(seen.all_serve, layout.nodes)) and (move := best_move(seen, layout)):
         return _move(layout, *move, "they are safer there")
     return None
 
 
-def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
+def best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
     """Return the member index and target node of the move that lowers ``_cost`` most, or None if no move does.
 
     Among equally good moves, prefer a move that leaves the leader where it is.
@@ -496,85 +429,3 @@ def _best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
                 moves.append((gain, index != seen.leader, ordinal_of(index), index, to))
                 break
     return max(moves)[-2:] if moves else None
-
-
-# Texts for operators.
-
-
-def warnings_of(seen: Observed) -> Iterator[str]:
-    """Yield each reason why an ensemble is not at full strength, or not as well spread as the cluster allows."""
-    layout = seen.layout
-    without_node = stranded(seen)
-    if layout.is_resizing:
-        yield "a resize is in progress."
-    for index in layout.newest:
-        if index in without_node:
-            yield f"members {index} need another node, and none fits: add one."
-        elif layout.predecessors(index):
-            yield f"members {min(layout.predecessors(index))} are moving to node {layout.nodes[index]:.8}, as {index}."
-        elif seen.must_leave(index):
-            yield f"members {index} have to leave node {layout.nodes[index]:.8}."
-        elif absent := [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]:
-            yield f"not at full strength without {', '.join(absent)}."
-    yield from _catching_up(seen)
-    for report in seen.reports.values():
-        if report.data_fault:
-            member = f"{report.member.role} {report.member.index}"
-            yield f"{member} has its data only in memory, and may lose them with its process: {report.data_fault}."
-    best = layout
-    while move := _best_move(seen, best):
-        best = best.at({move[0]: move[1].id})
-    now = max(0, seen.tolerance().nodes)
-    possible = planned_tolerance(best, seen.nodes, seen.config).nodes
-    if now < possible:
-        yield f"it tolerates {now} node failures, and this cluster would allow {possible}."
-    elif best != layout:
-        yield "the cluster has better nodes for some members."
-
-
-def _catching_up(seen: Observed) -> Iterator[str]:
-    """Yield a warning for each replica that lags.
-
-    The leader judges that, because the reports are from different moments, and under load their slots always differ.
-    """
-    if seen.leader is not None:
-        leader = seen.replicas[seen.leader]
-        for index in leader.lagging:
-            if seen.serves(Role.REPLICA, index) and (slot := seen.replicas[index].applied_slot) < leader.decided_slot:
-                yield f"replica {index} is catching up: it is at slot {slot:,} of {leader.decided_slot:,}."
-
-
-def notes_of(seen: Observed) -> Iterator[str]:
-    """Yield notes for operators on how the ensemble and the autoscaler affect each other. A note is not a fault."""
-    if seen.stays_on_head:
-        disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
-        yield (
-            f"members stay on the head node, so that the autoscaler can remove idle workers.{disk} To spread them, "
-            f"call concoord.restart() with placement='STRICT_SPREAD', label_selector or failure_domain, or make "
-            f"Ray's GCS fault-tolerant."
-        )
-    if kept := seen.nodes_kept_alive:
-        if seen.stays_on_head:
-            why = "until they have moved to the head"
-        elif _saves_nodes(seen.nodes, seen.config):
-            why = "because the head cannot run them"
-        else:
-            why = "until the ensemble is shut down"
-        listed = ", ".join(f"{node:.8}" for node in kept)
-        yield f"members keep node{'s' * (len(kept) > 1)} {listed} from scaling down, {why}."
-
-
-def why_needed(seen: Observed, node_id: str) -> str:
-    """Return the reason why a drained node cannot be removed yet, or "" if it can be removed."""
-    there = {index for index, node in seen.layout.nodes.items() if node == node_id}
-    if not there:
-        return ""
-    if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:
-        return "its members stay on the head, since Ray ends with that node. Shut the ensemble down first"
-    if seen.leader is None:
-        return "it has no leader, so its members cannot move"
-    if not there <= set(stranded(seen)):
-        return "its members are still moving"
-    if seen.tolerance(after_drains=True).nodes < 0:
-        return "no other node can take its members, and it cannot do without them"
-    return "its leader is there" if seen.leader in there else ""

@@ -42,8 +42,10 @@ from concoord_ray.cluster import (
 from concoord_ray.cluster.directory_watch import DirectoryWatch
 from concoord_ray.cluster.ended_jobs import keep_reporting
 from concoord_ray.cluster.gcs import Phase
-from concoord_ray.cluster.metrics_export import EventRecorder, Exporter
-from concoord_ray.cluster.placement import HandOver, Layout, NewLayout, Observed, PendingResize, Step
+from concoord_ray.cluster.gcs_reports import EventRecorder
+from concoord_ray.cluster.layout import Layout, PendingResize
+from concoord_ray.cluster.metrics_export import Exporter
+from concoord_ray.cluster.placement import HandOver, NewLayout, Observed, Step
 from concoord_ray.cluster.return_to_data import find_homes
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.logs import ProcessLog
@@ -238,7 +240,7 @@ class Reconciler:
 
     def _request_nodes(self, seen: Observed) -> None:
         """Ask the autoscaler for nodes for the members that have nowhere to go, by a pending placement group."""
-        count = len(placement.stranded(seen))
+        count = len(placement.find_stranded(seen))
         name = f"{self._plan.group_name}:request"
         if count != self._requested:
             for group in placement_groups.find_groups([name]):

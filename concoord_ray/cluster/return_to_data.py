@@ -11,12 +11,12 @@ import sys
 from collections.abc import Collection, Mapping
 
 from concoord_ray.cluster import disk_scan, member_requests
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.layout_from_disks import find_lack, plan_restart, views_of
 from concoord_ray.cluster.node_disk import (
     NodeData,
     all_votes,
 )
-from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.disk.acceptor_storage import Votes
 from concoord_ray.paxos.messages import Role

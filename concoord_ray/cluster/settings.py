@@ -190,7 +190,7 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
     return run
 
 
-def switch(name: str) -> bool | None:
+def read_switch(name: str) -> bool | None:
     """Return the value of a variable that is on or off, or None if it is not set. Raises ConfigurationError."""
     text = os.environ.get(variable_of(name), "").strip()
     if text.lower() not in ("", "0", "false", "no", "off", "1", "true", "yes", "on"):
@@ -200,7 +200,7 @@ def switch(name: str) -> bool | None:
 
 def check_implicit_start(name: str) -> None:
     """Raise ConfigurationError if ``CONCOORD_IMPLICIT_START`` forbids starting an ensemble on first use."""
-    if switch("implicit_start") is False:
+    if read_switch("implicit_start") is False:
         variable = variable_of("implicit_start")
         raise ConfigurationError(
             f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={os.environ[variable]} "

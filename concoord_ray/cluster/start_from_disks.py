@@ -24,13 +24,13 @@ from concoord_ray.archive.manifest import Manifest
 from concoord_ray.cluster import disk_scan, gcs
 from concoord_ray.cluster.disk_scan import READING_PATIENCE_S, DiskScan, Finds
 from concoord_ray.cluster.gcs import Run
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.layout_from_disks import plan_restart, views_of
 from concoord_ray.cluster.node_disk import (
     NodeData,
     all_votes,
     latest_metadata,
 )
-from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import EnsembleMetadata

@@ -46,15 +46,9 @@ from concoord_ray.archive.ownership import (
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import archive_requests, environment, gcs, members, named_actors, run_plan
 from concoord_ray.cluster.gcs import Phase, Run
-from concoord_ray.cluster.initial_snapshot import (
-    OnProgress,
-    Restored,
-    check_kept_calls,
-    retry_missing_code,
-    unloaded,
-    unobserved,
-)
-from concoord_ray.cluster.metrics_export import EventRecorder
+from concoord_ray.cluster.gcs_reports import EventRecorder
+from concoord_ray.cluster.initial_snapshot import Restored, check_kept_calls, open_snapshot, retry_missing_code
+from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.reconciler import create_on_head
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import for_restart
@@ -216,7 +210,7 @@ def _generation(step: Begin, *known: int) -> int:
 
 
 def _with_record(run: Run, record: OwnershipRecord, step: Begin, last: Manifest | None) -> Run:
-    return run.with_ownership(ownership.begun(record, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
+    return run.with_ownership(ownership.record_of_new_run(record, step, run_info(run.plan.boot(Role.REPLICA, 0)), last))
 
 
 def _plan_of(
@@ -304,7 +298,7 @@ def _withdraw_request(observer: Observer) -> None:
 class Controller:
     """Takes one cluster's steps. A new instance goes on after any crash, from the record in Ray's GCS."""
 
-    def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = unobserved) -> None:
+    def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = ignore_progress) -> None:
         """``saved`` is the state of a recovery."""
         self.woken = threading.Event()
         #: The state with which the last claim has begun.
@@ -382,7 +376,7 @@ class Controller:
             _withdraw_request(self._observer)
         elif isinstance(step, End):
             self._end(run, step, seen)
-        elif gcs.change_ownership(run, ownership.after(record, step)):
+        elif gcs.change_ownership(run, ownership.record_before_step(record, step)):
             return self._perform(run, step, seen, until_s)
         return 0.0
 
@@ -465,7 +459,7 @@ class Controller:
             plan, time.monotonic() + (_RESTART_TIMEOUT_S if has_offered else _START_TIMEOUT_S)
         )
         guest = Successor(plan.first_run_id, plan.run_id, tuple(sorted(contacts(reports))))
-        unloaded(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
+        open_snapshot(SavedState(plan.ensemble, b""))  # Callers would otherwise wait while its modules are imported.
         offer(self._observer.chain.bucket, owner, guest)
         self._offered = (owner, guest)
         self._offer_at_s = time.monotonic() + _OFFER_INTERVAL_S
@@ -483,16 +477,16 @@ class Controller:
 
     def _end(self, run: Run, step: End, seen: Observation) -> None:
         assert run.ownership is not None
-        if step.why is EndReason.RECOVERY_FAILED:
+        if step.reason is EndReason.RECOVERY_FAILED:
             members.destroy(run.plan)
             raise claiming.ClaimLost(
                 f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
                 f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
                 f"source= and force=True."
             )
-        if step.why is EndReason.OTHER_OWNER:
+        if step.reason is EndReason.OTHER_OWNER:
             logger.warning("%s", _refusal(self._observer, seen))
-        if gcs.change_ownership(run, ownership.after(run.ownership, step)):
+        if gcs.change_ownership(run, ownership.record_before_step(run.ownership, step)):
             members.destroy(run.plan)
 
     def _claim(self, run: Run, step: ClaimAfter, last: Manifest | None, until_s: float) -> None:

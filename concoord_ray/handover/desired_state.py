@@ -39,11 +39,11 @@ def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], Desired
 @contextlib.contextmanager
 def _requesting(plan: Plan, desired: DesiredState | None) -> Iterator[None]:
     """Record a user's request, and withdraw it if the block raises."""
-    earlier = _change_desired(plan, partial(ownership.requested, desired=desired))
+    earlier = _change_desired(plan, partial(ownership.desired_after_request, desired=desired))
     try:
         yield
     except BaseException:
-        _change_desired(plan, lambda record, _: ownership.withdrawn(record, desired, earlier))
+        _change_desired(plan, lambda record, _: ownership.desired_after_failure(record, desired, earlier))
         raise
 
 
@@ -52,7 +52,9 @@ def _has_controller(plan: Plan) -> bool:
 
 
 def _is_unattended(run: Run) -> bool:
-    return run.ownership is not None and ownership.is_unattended(run.ownership, _has_controller(run.plan))
+    return run.ownership is not None and ownership.is_unattended(
+        run.ownership, has_controller=_has_controller(run.plan)
+    )
 
 
 def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
@@ -191,12 +193,12 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
 def _not_stopped(run: Run) -> Exception:
     plan = run.plan
     if run.is_owner:
-        return archive_requests.trouble(plan, archive_requests.find_report(plan), _NOT_STOPPED)
+        return archive_requests.lag_error(plan, archive_requests.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
     is_releasing = not (run.is_guest or run.is_claiming)
     if is_releasing and not ((report := archive_requests.find_report(plan)) and report.is_over):
         outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
-        return archive_requests.trouble(plan, report, outcome)
+        return archive_requests.lag_error(plan, report, outcome)
     return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())
 
 

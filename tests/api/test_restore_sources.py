@@ -10,7 +10,7 @@ import pytest
 
 from concoord_ray.api.backups import backup_writer
 from concoord_ray.api.restore_sources import checked_time, read_source
-from concoord_ray.cluster.initial_snapshot import unobserved
+from concoord_ray.cluster.progress import ignore_progress
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.disk.pieces import flip
@@ -23,17 +23,17 @@ def test_a_backup_at_a_url_is_the_same_as_in_a_file(tmp_path: Path) -> None:
     backup_writer(f"file://{path}")(SNAPSHOT)
     assert path.stat().st_mode & 0o777 == 0o600
     for source in (f"file://{path}", path):
-        assert read_source(source, "default", None, unobserved).saved.snapshot == SNAPSHOT
+        assert read_source(source, "default", None, ignore_progress).saved.snapshot == SNAPSHOT
         with pytest.raises(ConfigurationError, match="at= needs an archive"):
-            read_source(source, "default", 1, unobserved)
+            read_source(source, "default", 1, ignore_progress)
     flip(path, -1, 1)
     with pytest.raises(StorageCorrupt, match=f"file://{path}: its content does not match"):
-        read_source(f"file://{path}", "default", None, unobserved)
+        read_source(f"file://{path}", "default", None, ignore_progress)
 
 
 def test_a_url_with_nothing_at_it_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="no backup there, and no archive of an ensemble called 'default'"):
-        read_source(f"file://{tmp_path}/nothing", "default", None, unobserved)
+        read_source(f"file://{tmp_path}/nothing", "default", None, ignore_progress)
 
 
 @pytest.mark.parametrize("url", ["s3://team", "s3://team/backups/", "ftp://team/monday"])

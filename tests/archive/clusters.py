@@ -174,7 +174,7 @@ def begin(world: World, index: int, step: Begin, last: Manifest | None) -> World
     was_guest = own.was_guest or step.secret is Secret.ASKED
     fields = {"is_ahead": False, "is_over": False, "was_guest": was_guest, "n_runs": own.n_runs + 1}
     world = world._replace(has_failed=world.has_failed or bool(last and step.secret is Secret.NEW and not was_guest))
-    return world.having(index, ownership=ownership.begun(record, step, run, last), **fields)
+    return world.having(index, ownership=ownership.record_of_new_run(record, step, run, last), **fields)
 
 
 def claim(world: World, index: int, after_manifest: int) -> World | None:
@@ -220,7 +220,7 @@ def act(world: World, index: int, step: Step, seen: Manifest | None) -> Iterator
     elif isinstance(step, WithdrawRequest):
         yield world._replace(request=None)
     elif isinstance(step, (Follow, ClaimAfter, Release)):
-        record = ownership.after(record, step)
+        record = ownership.record_before_step(record, step)
         yield (world := world.having(index, ownership=record))
         if not isinstance(step, ClaimAfter):
             return
@@ -312,13 +312,16 @@ def disturbances(world: World, index: int) -> Iterator[World]:
 
 def desired_states_after_requests(record: OwnershipRecord, earlier: DesiredState) -> set[DesiredState]:
     """Return the cluster's desired state after each request of a user, and after the failure of the last one."""
-    after = {ownership.requested(record, "", desired) for desired in (None, CALL, STAND_BY, OWN)}
+    after = {ownership.desired_after_request(record, "", desired) for desired in (None, CALL, STAND_BY, OWN)}
     check(record.desired is CALL or CALL not in after, "S10: a cluster loses the right to take over")
-    undone = ownership.withdrawn(record, record.desired, earlier)
-    check(OWN not in (undone, ownership.withdrawn(record, record.desired, OWN)), "S10: a take_over goes on asking")
+    undone = ownership.desired_after_failure(record, record.desired, earlier)
+    check(
+        OWN not in (undone, ownership.desired_after_failure(record, record.desired, OWN)),
+        "S10: a take_over goes on asking",
+    )
     if record.desired is DesiredState.LEAVE:  # An init ends a shutdown that only waits for holders.
-        after.add(ownership.requested(record, Reason.HOLDERS if record.is_outside else "", None))
-    return {*after, undone, ownership.requested(record, "", DesiredState.LEAVE)}
+        after.add(ownership.desired_after_request(record, Reason.HOLDERS if record.is_outside else "", None))
+    return {*after, undone, ownership.desired_after_request(record, "", DesiredState.LEAVE)}
 
 
 def successors(world: World) -> Iterator[World]:

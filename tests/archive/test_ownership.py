@@ -65,9 +65,14 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
         ("_as_client", "Secret.KEPT", "Secret.NEW", "S7"),
         ("_is_reserved", "not seen.is_silent", "True", "S8"),
         ("as_owner", "(DesiredState.OWN, DesiredState.RECOVER)", "(DesiredState.RECOVER,)", "S8"),
-        ("requested", "record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for)", "True", "S10"),
-        ("withdrawn", "record.desired is desired is DesiredState.OWN", "False", "S10"),
-        ("withdrawn", "replace(record, desired=earlier).as_owner().desired", "earlier", "S10"),
+        (
+            "desired_after_request",
+            "record.desired is DesiredState.LEAVE and not record.is_leaving(waits_for)",
+            "True",
+            "S10",
+        ),
+        ("desired_after_failure", "record.desired is desired is DesiredState.OWN", "False", "S10"),
+        ("desired_after_failure", "replace(record, desired=earlier).as_owner().desired", "earlier", "S10"),
         ("is_fulfilled", "waits_for == Reason.SETTLED", "bool(waits_for)", "S11"),
         ("holds_up_drain", "record.has_members", "not record.is_outside", "S12"),
         ("_from_outside", "is not None and not seen.holds_here", "is not None", "S9"),
@@ -185,33 +190,40 @@ def test_a_cluster_announces_itself_to_the_run_whose_guest_it_will_be(
 
 def test_a_take_over_lasts_until_it_is_fulfilled_or_withdrawn() -> None:
     records = blue(CALL, CLIENT), blue(STAND_BY, GUEST), blue(STAND_BY, OWNER), blue(RECOVER)
-    assert [ownership.requested(each, "", OWN) for each in records] == [OWN, OWN, STAND_BY, RECOVER]
-    assert [ownership.requested(each, "", STAND_BY) for each in records] == [STAND_BY] * 3 + [RECOVER]
+    assert [ownership.desired_after_request(each, "", OWN) for each in records] == [OWN, OWN, STAND_BY, RECOVER]
+    assert [ownership.desired_after_request(each, "", STAND_BY) for each in records] == [STAND_BY] * 3 + [RECOVER]
     failures = (CLIENT, CALL), (OWNER, CALL), (CLIENT, STAND_BY)
-    assert [ownership.withdrawn(blue(OWN, state), OWN, was) for state, was in failures] == [CALL, STAND_BY, STAND_BY]
+    assert [ownership.desired_after_failure(blue(OWN, state), OWN, was) for state, was in failures] == [
+        CALL,
+        STAND_BY,
+        STAND_BY,
+    ]
     assert [ownership.is_fulfilled(each, "", OWN) for each in records] == [False, False, True, False]
 
 
 def test_a_shutdown_is_taken_back_only_before_the_release_or_while_it_waits_for_holders() -> None:
     requests = (Reason.HOLDERS, None), (Reason.HOLDERS, CALL), (Reason.SUCCESSOR, None)
-    assert [ownership.requested(blue(LEAVE, CLIENT), *each) for each in requests] == [STAND_BY, CALL, LEAVE]
-    assert [ownership.withdrawn(blue(LEAVE, each), LEAVE, OWN) for each in (OWNER, RELEASING)] == [STAND_BY, LEAVE]
+    assert [ownership.desired_after_request(blue(LEAVE, CLIENT), *each) for each in requests] == [STAND_BY, CALL, LEAVE]
+    assert [ownership.desired_after_failure(blue(LEAVE, each), LEAVE, OWN) for each in (OWNER, RELEASING)] == [
+        STAND_BY,
+        LEAVE,
+    ]
 
 
 def test_what_a_cluster_records_before_a_step() -> None:
-    assert ownership.begun(blue(OWN), Begin(GUEST, "id", Secret.ASKED), OURS, LOG) == blue(OWN, GUEST)
-    assert ownership.after(blue(CALL, CLIENT), End()).has_left
+    assert ownership.record_of_new_run(blue(OWN), Begin(GUEST, "id", Secret.ASKED), OURS, LOG) == blue(OWN, GUEST)
+    assert ownership.record_before_step(blue(CALL, CLIENT), End()).has_left
     assert not any(each.has_left for each in (blue(CALL, CLIENT), blue(LEAVE, OWNER)))
 
 
 @pytest.mark.parametrize("state", OwnershipState)
 def test_a_cluster_needs_the_bucket_and_holds_up_a_drain_as_long_as_it_has_members(state: OwnershipState) -> None:
-    holds_up = [ownership.holds_up_drain(blue(STAND_BY, state), is_drained) for is_drained in (True, False)]
+    holds_up = [ownership.holds_up_drain(blue(STAND_BY, state), is_drained=is_drained) for is_drained in (True, False)]
     assert holds_up == [state is not CLIENT, state is RELEASING]
     assert [Begin(state, "id", each).needs_manifest for each in Secret] == [state is not CLIENT, True, True]
 
 
 def test_any_process_finishes_a_start_that_has_no_controller_and_lacks_no_state() -> None:
-    assert [ownership.is_unattended(blue(OWN, CLAIMING), has) for has in (False, True)] == [True, False]
+    assert [ownership.is_unattended(blue(OWN, CLAIMING), has_controller=has) for has in (False, True)] == [True, False]
     assert ownership.may_finish_claim(blue(OWN, CLAIMING), has_view=True)
     assert ownership.may_finish_claim(blue(OWN, CLAIMING, source=Source.NOTHING), has_view=False)

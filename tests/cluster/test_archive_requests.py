@@ -9,7 +9,7 @@ import pytest
 from concoord_ray.api.recovery_state import RecoveredState, archive_if_further
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import RunInfo
-from concoord_ray.cluster.initial_snapshot import unobserved
+from concoord_ray.cluster.progress import ignore_progress
 from concoord_ray.config import Config
 from concoord_ray.protocol.saved_state import SavedState
 
@@ -27,4 +27,4 @@ def config(tmp_path: Path) -> Config:
 @pytest.mark.parametrize(("generation", "ensemble"), [(GENERATION - 1, "archived"), (GENERATION + 1, "here")])
 def test_a_recovery_takes_the_later_of_two_ensembles(config: Config, generation: int, ensemble: str) -> None:
     here = RecoveredState(SavedState("here"), "a disk")
-    assert archive_if_further("default", config.archive, here, generation, unobserved).saved.ensemble == ensemble
+    assert archive_if_further("default", config.archive, here, generation, ignore_progress).saved.ensemble == ensemble

@@ -11,21 +11,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from concoord_ray.cluster.layout import Layout, PendingResize
 from concoord_ray.cluster.placement import (
     HandOver,
-    Layout,
     NewLayout,
     Node,
     Observed,
-    PendingResize,
+    assign_nodes,
+    find_stranded,
     matches,
     next_step,
-    notes_of,
-    placed,
-    stranded,
-    warnings_of,
-    why_needed,
 )
+from concoord_ray.cluster.placement_warnings import notes_of, warnings_of, why_needed
 from concoord_ray.cluster.reconciler import Failures
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
@@ -41,7 +38,7 @@ class World:
         self.config = Config(**config)
         self.nodes: dict[str, Node] = {}
         self.add(*nodes)
-        self.layout = placed(Layout.first(self.config), self.nodes, self.config)
+        self.layout = assign_nodes(Layout.first(self.config), self.nodes, self.config)
         self.size = self.layout.size
         self.running: set[tuple[Role, int]] = set(self.layout.members(self.config))
         self.view, self.leader = View(-1, (), ()), 0
@@ -354,5 +351,5 @@ def test_a_drain_of_the_head_neither_moves_members_nor_asks_for_a_node(workers: 
     world = World(HEAD, *workers, storage="/data")
     world.drain("head")
     assert not world.step()
-    assert not stranded(world.seen())
+    assert not find_stranded(world.seen())
     assert "stay on the head" in why_needed(world.seen(), "head")

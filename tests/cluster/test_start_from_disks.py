@@ -15,8 +15,8 @@ import ray
 from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.cluster import disk_scan, gcs, member_requests, start_from_disks
 from concoord_ray.cluster.disk_scan import DiskScan, select_usable
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.node_disk import NodeData, scan_disk
-from concoord_ray.cluster.placement import Layout
 from concoord_ray.cluster.return_to_data import _moves_to_data, find_homes
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.start_from_disks import choose_run, find_data

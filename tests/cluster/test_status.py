@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from concoord_ray.api import health as status
 from concoord_ray.api.status_warnings import starvation_notes
-from concoord_ray.cluster import gcs, metrics_export
+from concoord_ray.cluster import gcs, gcs_reports
 from concoord_ray.cluster.gcs import Run, Starved
-from concoord_ray.cluster.placement import Layout, observed_in
+from concoord_ray.cluster.layout import Layout
+from concoord_ray.cluster.placement import observed_in
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.net.handshake import Address
@@ -103,9 +104,9 @@ def test_a_member_records_each_change_of_its_starvation_until_the_gcs_has_it(mon
         if len(recorded) == 2:
             raise ConnectionError("the GCS is away")
 
-    monkeypatch.setattr(metrics_export, "_STARVATION_PERIOD_S", 0)
+    monkeypatch.setattr(gcs_reports, "_STARVATION_PERIOD_S", 0)
     monkeypatch.setattr(CpuWaits, "is_starved_since", is_starved_since)
     monkeypatch.setattr(gcs, "set_starved", set_starved)
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(metrics_export.report_starvation(PLAN.boot(Role.REPLICA, 0), "a"))
+        asyncio.run(gcs_reports.report_starvation(PLAN.boot(Role.REPLICA, 0), "a"))
     assert recorded == [False, True, True, False]

@@ -20,7 +20,8 @@ from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import RunInfo
 from concoord_ray.cluster import disk_scan, gcs, members, node_disk, start_from_disks
-from concoord_ray.cluster.initial_snapshot import check_kept_calls, unobserved
+from concoord_ray.cluster.initial_snapshot import check_kept_calls
+from concoord_ray.cluster.progress import ignore_progress
 from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.data_directories import LOCK_NAME
 from concoord_ray.disk.snapshot_files import snapshot_path
@@ -132,7 +133,7 @@ def test_the_real_log_of_the_last_release_is_refused_in_every_source(crashed: Pa
     end_ns = Chain(archive, "default").end().manifest.as_of_ns
     for source, wall_ns in ((archive, None), (archive, end_ns), (str(crashed / "replica-0"), None)):
         with pytest.raises(OtherVersion, match=NEEDS_LOG):
-            read_source(source, "default", wall_ns, unobserved)
+            read_source(source, "default", wall_ns, ignore_progress)
     assert contents(crashed) == before
 
 
@@ -140,10 +141,10 @@ def test_a_backup_is_read_only_if_it_is_of_the_last_release(snapshot: bytes, tmp
     backup = tmp_path / "backup"
     backup_writer(backup)(snapshot)
     assert backup.read_bytes()[:10] == GOLDEN.with_suffix(".backup").read_bytes()[:10], "that release reads it too"
-    assert read_source(backup, "default", None, unobserved).saved.snapshot == snapshot
+    assert read_source(backup, "default", None, ignore_progress).saved.snapshot == snapshot
     backup_writer(backup)(in_format(snapshot, LAST_FORMAT - 1))
     with pytest.raises(OtherVersion, match=TOO_OLD):
-        read_source(backup, "default", None, unobserved)
+        read_source(backup, "default", None, ignore_progress)
 
 
 def test_the_log_in_an_archive_follows_a_snapshot_of_its_own_release(snapshot: bytes, tmp_path: Path) -> None:

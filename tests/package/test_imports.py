@@ -44,7 +44,9 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "runtime",
     }
     of_members = (
+        "cluster.gcs_reports",
         "cluster.metrics_export",
+        "cluster.placement",
         "logs",
         "paxos.acceptor",
         "paxos.leader",
@@ -61,7 +63,7 @@ def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
 
 
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
-    loaded = loaded_by("cluster.actors", "cluster.metrics_export", "logs", "roles.replica")
+    loaded = loaded_by("cluster.actors", "cluster.gcs_reports", "cluster.metrics_export", "logs", "roles.replica")
     own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "replication", "roles"}
     assert folders_of(loaded) == own
     assert "obstore" not in loaded

@@ -15,7 +15,7 @@ from concoord_ray.archive import upload_policy
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import Manifest, ManifestKind, Successor
-from concoord_ray.cluster.initial_snapshot import unloaded
+from concoord_ray.cluster.initial_snapshot import open_snapshot
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.supervisor import Supervisor
@@ -70,7 +70,7 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
 
     release, leadership, began_s = pair.last(), client.tracker.requests.leadership, time.monotonic()
     until(lambda: pair.green._run(pair.new.expect_seed(release.number)) or (leadership._progress_at_s or 0) > began_s)
-    pair.green._run(pair.new.seed(unloaded(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
+    pair.green._run(pair.new.seed(open_snapshot(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
     pair.claim(release)
     progress_at_s = pair.new._progress_at_s
     pair.green._run(pair.new.expect_seed(release.number))

@@ -26,9 +26,10 @@ from concoord_ray.cluster import (
     placement_groups,
     ray_nodes,
 )
+from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.member_requests import Described
 from concoord_ray.cluster.named_actors import Key
-from concoord_ray.cluster.placement import Layout, Node
+from concoord_ray.cluster.placement import Node
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.handover import desired_state
 from concoord_ray.net.handshake import Address

@@ -12,7 +12,7 @@ from concoord_ray.api import resizing
 from concoord_ray.api.ensemble import Ensemble
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.placement import PendingResize
+from concoord_ray.cluster.layout import PendingResize
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConfigurationError

@@ -13,7 +13,8 @@ from concoord_ray.api import closed_ports, ensemble, starting
 from concoord_ray.cluster import disk_scan, gcs, member_requests, named_actors, ray_nodes, start_from_disks
 from concoord_ray.cluster.disk_scan import DiskScan
 from concoord_ray.cluster.gcs import Run
-from concoord_ray.cluster.placement import Layout, Node
+from concoord_ray.cluster.layout import Layout
+from concoord_ray.cluster.placement import Node
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, QuorumLost
