@@ -123,7 +123,7 @@ class ReplicatedClass(Generic[P, H_co]):
         creation = self._creation(positional, keywords, texts)
         if not has_compared_libraries(connection, self._cls):  # The comparison blocks, so it stays off the event loop.
             await asyncio.to_thread(warn_of_libraries, connection, self._cls)
-        connection.client.tracker.note_task(creation.owner)
+        connection.client.tracker.tasks.note_caller(creation.owner)
         with advising_take_over(connection):
             info: ObjectInfo = await connection.client.call_async(_prepare_for(connection, creation))
         return cast("H_co", self._make_handle(connection, creation, info, texts))
@@ -151,7 +151,7 @@ class ReplicatedClass(Generic[P, H_co]):
     def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> Handle[Any]:
         """Send ``creation`` to one ensemble, and return the handle of its object."""
         warn_of_libraries(connection, self._cls)
-        connection.client.tracker.note_task(creation.owner)
+        connection.client.tracker.tasks.note_caller(creation.owner)
         try:
             with advising_take_over(connection):
                 info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))

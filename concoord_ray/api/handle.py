@@ -348,7 +348,7 @@ class Method(Generic[P, R]):
         if self._flags & _MAY_MEAN_GRANT:
             block = origin_of(client, self._handle.concoord_info(), owner, self._flags)
         if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
-            client.tracker.note_task(owner)
+            client.tracker.tasks.note_caller(owner)
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)

@@ -171,7 +171,7 @@ def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ti
             for key, known in reversed(list(_connections.items())):  # The latest comes first, and counts.
                 if known.client.boot.name == ticket.boot.name:
                     old, is_own = known.client.tracker, known.client.pid == os.getpid()  # Else it is a parent's.
-                    connection.client.tracker.succeed(old.last_used, old.left_session if is_own else OWN)
+                    connection.client.tracker.inherit_loss(old.last_used, old.left_session if is_own else OWN)
                     if known.client.is_gone:
                         del _connections[key]
             _connections[_key(ticket)] = connection
@@ -214,7 +214,7 @@ class _ProxiedObject(NamedTuple):
         self, client: Client, owner: str, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call:
         """Build the ``Call`` command for a method, with the given ``owner``."""
-        client.tracker.note_task(owner)
+        client.tracker.tasks.note_caller(owner)
         info = self.info
         encoded = self.arguments(method, args, kwargs)
         keys = ((info.family, info.key_text),) if info.key_text else ()

@@ -138,13 +138,18 @@ class Client:
         self._coalescer = coalescer_of(self._loop)
         #: Other threads call the methods of this object through ``on_loop``.
         self.tracker = CallTracker(
-            boot, discovery or Hints(self), description, gateway, on_stop=self._stop, on_tick=self._tick
+            boot,
+            discovery or Hints(self),
+            description,
+            gateway,
+            limits=self._limits,
+            on_stop=self._stop,
+            on_tick=self._tick,
         )
         #: The limits on calls in flight, by ``flags & PARKS``.
         self.windows = {
             flag: Window(boot.config, self.tracker.is_handing_over, is_for_parking=bool(flag)) for flag in (0, PARKS)
         }
-        self.tracker.limits = self._limits
         self.tracker.show_output = self._show_output
         self._printer = Printer()
         self._fast_path = FastPath(self.tracker, self.on_loop)
@@ -356,16 +361,17 @@ class Client:
         ConfigurationError if the ensemble has another version of the protocol or of Python.
         """
         tracker = self.tracker
+        sessions = tracker.sessions
         sleeper = Sleeper()
         patience = PausingTimeout(timeout_s, self.tracker.is_handing_over)
         while tracker.session_id is None:
             self.check_open()
-            if isinstance(tracker.refusal, ConfigurationError):
-                refusal, tracker.refusal = tracker.refusal, None  # The next wait asks again.
+            if isinstance(sessions.refusal, ConfigurationError):
+                refusal, sessions.refusal = sessions.refusal, None  # The next wait asks again.
                 raise refusal
             if patience.is_over():
-                if isinstance(tracker.refusal, Overloaded):
-                    raise tracker.refusal
+                if isinstance(sessions.refusal, Overloaded):
+                    raise sessions.refusal
                 slow = "Its leader does not answer: concoord.status() shows what it is executing. Retry later."
                 why = tracker.requests.leadership.absence() if tracker.requests.leader is None else slow
                 raise QuorumLost(
@@ -373,12 +379,12 @@ class Client:
                     f"nothing was sent. {why}"
                 )
             self.on_loop(tracker.open_session)
-            sleeper.sleep(_POLL_S if tracker.refusal is None else _SUPERVISE_INTERVAL_S)
+            sleeper.sleep(_POLL_S if sessions.refusal is None else _SUPERVISE_INTERVAL_S)
 
     @contextlib.contextmanager
     def lease(self, seconds: float) -> Iterator[None]:
         """Let this process be silent for ``seconds`` within the block, without losing its session."""
-        self.tracker.leases.append(seconds)
+        self.tracker.sessions.leases.append(seconds)
         try:
             call = PendingCall(SetLease(0))
             self.on_loop(self.tracker.update_lease, call)
@@ -386,7 +392,7 @@ class Client:
             call.result()
             yield
         finally:
-            self.tracker.leases.remove(seconds)
+            self.tracker.sessions.leases.remove(seconds)
             self.on_loop(self.tracker.update_lease, None)
 
     # The threads.

@@ -357,7 +357,7 @@ class ContextManager:
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         assert type(release.command) is Call
-        if (task := release.command.owner.partition(IN_TASK)[2]) and task not in client.tracker.tasks:
+        if (task := release.command.owner.partition(IN_TASK)[2]) and task not in client.tracker.tasks.idle_ticks:
             block.acquire.needs_no_cancel = True  # The grant is back already. A release would add a permit.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:

@@ -172,7 +172,7 @@ class FastPath:
         requests = self._tracker.requests
         if requests.is_other_release and requests.refusal_of(call.command) is not None:
             return True
-        entry = self._tracker.number(call)
+        entry = self._tracker.assign_seq(call)
         if entry is None or len(entry.command) > _MAX_BYTES:
             return True
         call.may_be_sent = not call.readonly

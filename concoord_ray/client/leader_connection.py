@@ -11,6 +11,7 @@ from typing_extensions import override
 from concoord_ray.client.leader_tracking import Absence
 from concoord_ray.client.request_retries import Ending, RequestSender, ToReplica
 from concoord_ray.errors import OtherVersion
+from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
@@ -40,6 +41,14 @@ class LeaderConnection(MessageHandler):
         """The replica that leads, as far as this process has heard. Any thread may ask."""
         index = self.requests.leader
         return None if index is None else self._replicas.get(index)
+
+    def leader_address(self) -> tuple[Member, Address] | None:
+        """Return the replica that leads and its address, None if none is known."""
+        leader = self.leader
+        if leader is None:
+            return None
+        address = self.messenger.peers.targets(Role.REPLICA).get(leader)
+        return None if address is None else (leader, address)
 
     async def start(self) -> None:
         """Begin to connect."""

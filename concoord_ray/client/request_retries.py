@@ -198,7 +198,7 @@ class RequestSender:
                 f"sent. Pass large data by reference, as a path or a key, or raise max_frame_bytes with "
                 f"concoord.restart()."
             )
-            self.drop(message.entry)
+            self.save_acks(message.entry)
             self.endings.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))
             return
         self._orders += 1
@@ -208,7 +208,7 @@ class RequestSender:
         )
         pending.is_pipelined = message.entry.may_defer
         if self._waiting:
-            self.drop(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
+            self.save_acks(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
             self._wait(key, pending)
         else:
             self._send(pending)
@@ -246,7 +246,7 @@ class RequestSender:
         if pending is None or pending.is_void:
             return
         entry = pending.message.entry
-        self.drop(entry)
+        self.save_acks(entry)
         if pending.is_in_chain:
             pending.message = Request(Entry(session, seq, (), _NO_OP, entry.after))
             pending.command = None
@@ -255,12 +255,12 @@ class RequestSender:
             del self._pending[session, seq]
 
     def take_lost_acks(self, session: int) -> list[Acks]:
-        """Remove and return the acknowledgements that ``drop`` has saved for ``session``, to be sent again."""
+        """Remove and return the acknowledgements that ``save_acks`` has saved for ``session``, to be sent again."""
         lost = self._lost_acks
         self._lost_acks = []
         return [acks for lost_by, acks in lost if lost_by == session]
 
-    def drop(self, entry: Entry) -> None:
+    def save_acks(self, entry: Entry) -> None:
         """Save the acknowledgements of an entry that may never reach the log, so that a later entry carries them."""
         if entry.acks:
             self._lost_acks.append((entry.session, entry.acks))
@@ -388,7 +388,7 @@ class RequestSender:
         pending.sent = max(0, pending.sent - 1)
         if self._busy_since_s is None:
             self._busy_since_s = now_s
-        self.drop(pending.message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
+        self.save_acks(pending.message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
         self._back_off(key, pending, now_s)
 
     def _deferred(self, key: Key, pending: _Pending, now_s: float) -> None:

@@ -12,16 +12,20 @@ from collections.abc import Callable
 
 from concoord_ray.client.request_retries import Acks, Ending, RequestSender
 from concoord_ray.config import Config
+from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.client_messages import (
     KeepAlive,
     Kept,
+    Reply,
     Request,
 )
 from concoord_ray.protocol.commands import (
+    OWN,
     Acknowledge,
     Command,
     Entry,
     OpenSession,
+    decode_refusal,
     encode_message,
 )
 from concoord_ray.protocol.intervals import Intervals
@@ -64,7 +68,7 @@ class ClientSession:
         self._kept_at_s = now_s
 
     def open(self, now_s: float) -> None:
-        """Ask the leader to open the session. ``is_opening`` recognizes the reply; pass its session id to ``opened``.
+        """Ask the leader to open the session. ``is_opened_by`` recognizes the reply; pass its session id to ``opened``.
 
         The locks of a killed process are free again within the TTL. The ensemble cannot distinguish a killed process
         from one that is only silent, for example while it holds the GIL. So a process can safely be silent only for
@@ -80,7 +84,7 @@ class ClientSession:
         self.id = session_id
         self.opening = None
 
-    def is_opening(self, ending: Ending) -> bool:
+    def is_opened_by(self, ending: Ending) -> bool:
         """Return whether this is the reply to ``open``."""
         return ending.session == 0 and ending.seq == self._nonce
 
@@ -155,3 +159,91 @@ class ClientSession:
             self._requests.outbox.append((self._requests.leader, keep_alive))
         if self._acknowledge_at_s is not None and (now_s >= self._acknowledge_at_s or self._requests.wants_acks):
             self._requests.submit_acks(self.entry(Acknowledge()), now_s)
+
+
+class SessionKeeper:
+    """The sessions that a process has in one ensemble, one after the other: a new one is opened after an expiry."""
+
+    def __init__(self, requests: RequestSender, config: Config, description: str) -> None:
+        """``description`` is how ``concoord ps`` shows this process."""
+        #: The session that is open or being opened, None if there is neither. Any thread may read this.
+        self.current: ClientSession | None = None
+        #: The id of the latest session, even if that has ended; ``OWN`` before the first. Under this id the ensemble
+        #: records the unnamed objects for which this process has handles.
+        self.last_id = OWN
+        #: Why the last request for a session failed, if it did.
+        self.refusal: ConcoordError | None = None
+        #: Whether a session has expired while it held a grant, and no caller has got an error for that yet. The next
+        #: call then fails with SessionExpired.
+        self.must_report_expiry = False
+        #: The leases that ``with concoord.lease(...)`` blocks ask for, in seconds. Any thread may change the list.
+        self.leases: list[float] = []
+        self._requests = requests
+        self._config = config
+        self._description = description
+
+    @property
+    def is_opening(self) -> bool:
+        """Whether a session was asked for, and the answer has not come yet."""
+        return self.current is not None and self.current.id is None
+
+    @property
+    def id_with_grants(self) -> int:
+        """The session in which this process's callers may believe that they hold something; ``OWN`` if none."""
+        return self.last_id if self.current is not None or self.must_report_expiry else OWN
+
+    def open(self, nonce: int, now_s: float) -> None:
+        """Ask for a new session. ``nonce`` is a random number that identifies the request."""
+        self.current = ClientSession(
+            self._requests, self._config, nonce=nonce, description=self._description, now_s=now_s
+        )
+        self.current.lease_s = self.wanted_lease_s()
+        self.current.open(now_s)
+
+    def opened(self, session_id: int) -> None:
+        """Record that the log has opened the session that was asked for."""
+        assert self.current is not None
+        self.refusal = None
+        self.must_report_expiry = False
+        self.current.opened(session_id)
+        self.last_id = session_id
+
+    def refused(self, error: ConcoordError) -> None:
+        """Record that the request for a session has failed."""
+        self.current = None
+        self.refusal = error
+
+    def expired(self, refusal: Reply, *, reaches_caller: bool) -> bool:
+        """Forget the session that a refusal calls expired. Return True if it held nothing, so that nobody need know.
+
+        ``reaches_caller`` says that a caller waits for the refused call, and so learns of the expiry from it.
+        """
+        was_idle: bool = decode_refusal(refusal.payload).was_idle
+        if self.current is not None and refusal.session == self.current.id:
+            self.current = None
+            self.must_report_expiry = not was_idle
+        if reaches_caller and refusal.session == self.last_id:
+            self.must_report_expiry = False
+        return was_idle
+
+    def expiry_reported(self) -> None:
+        """Record that a caller has got the error for an expired session."""
+        self.must_report_expiry = False
+
+    def forget(self) -> None:
+        """Forget the session, since its ensemble no longer exists."""
+        self.current = None
+
+    def wanted_lease_s(self) -> float:
+        """Return the longest of the ``leases`` and the usual lease."""
+        return max([self._config.session_ttl_s - self._config.heartbeat_interval_s, *self.leases])
+
+    def shorten_lease(self) -> None:
+        """Count on a shorter lease at once, if one is wanted. A longer one counts only after ``lease_confirmed``."""
+        if self.current is not None:
+            self.current.lease_s = min(self.current.lease_s, self.wanted_lease_s())
+
+    def lease_confirmed(self, lease_s: float) -> None:
+        """Count on a lease that the log has set, unless a shorter one is wanted by now."""
+        if self.current is not None:
+            self.current.lease_s = min(lease_s, self.wanted_lease_s())

@@ -163,7 +163,7 @@ class EnsembleConnection:
         if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
             stopped = self.stopped_here
             self.stopped_here = ""
-            self.client.tracker.succeed(stopped)
+            self.client.tracker.inherit_loss(stopped)
             self.relatives |= {ensemble}
 
     def check_has_ray(self) -> None:
@@ -386,7 +386,7 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
         made = EnsembleConnection(plan, worker_id, directory, node_id)
         if known is not None:
             old = known.client.tracker  # If this process has closed it, it has given up its session.
-            made.client.tracker.succeed(old.last_used, old.left_session if is_usable or old.is_gone else OWN)
+            made.client.tracker.inherit_loss(old.last_used, old.left_session if is_usable or old.is_gone else OWN)
         made.stopped_here = _stopped_here.pop(name, "")
         made.adopt(ensemble)
         _connections[name] = made

@@ -228,7 +228,7 @@ class Clock:
         for call, (deadline_ns, replica) in self._timeouts.copy().items():
             if deadline_ns <= time_ns:
                 del self._timeouts[call]
-                replica.client.on_loop(replica.client.tracker.time_out, call)
+                replica.client.on_loop(replica.client.tracker.timeouts.time_out, call)
         self._settle()
 
     def _settle(self) -> None:

@@ -106,7 +106,7 @@ class _SteppingClient(Client):
         If the call is refused, it stays unanswered, and the client's loop sends it again, as after the fast path.
         """
         self.replica.settle()
-        entry = None if self.is_closed or self.tracker.is_held_back(call) else self.tracker.number(call)
+        entry = None if self.is_closed or self.tracker.is_held_back(call) else self.tracker.assign_seq(call)
         if entry is None or len(entry.command) > self.boot.config.max_payload_bytes:
             return
         call.may_be_sent = not call.readonly

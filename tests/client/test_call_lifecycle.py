@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.client.call_lifecycle import IDLE_TICKS, CallTracker
+from concoord_ray.client.call_lifecycle import CallTracker
+from concoord_ray.client.ended_tasks import IDLE_TICKS
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import (
     CallCancelled,
@@ -128,7 +129,7 @@ def process(sent: Sent) -> Process:
 
 def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Process) -> None:
     process.running.add("t")
-    process.tracker.tasks["t"] = 0
+    process.tracker.tasks.idle_ticks["t"] = 0
     process.look(10)
     process.running.clear()
     process.look(IDLE_TICKS - 1)
@@ -147,13 +148,13 @@ def test_end_task_is_sent_after_a_task_was_idle_for_several_ticks(process: Proce
 def test_the_end_of_a_task_does_not_end_another(process: Process) -> None:
     process.running.add("second")
     for task in ("first", "second"):
-        process.tracker.tasks[task] = 0
+        process.tracker.tasks.idle_ticks[task] = 0
     process.look(10)
     assert process.commands() == [(1, EndTask("first"))]
 
 
 def test_end_task_is_sent_again_until_it_is_answered(process: Process, monkeypatch: pytest.MonkeyPatch) -> None:
-    process.tracker.tasks["t"] = 0
+    process.tracker.tasks.idle_ticks["t"] = 0
     process.look(10)
     assert process.commands() == [(1, EndTask("t"))]
     process.receive(NotLeader(None, True))
@@ -256,7 +257,7 @@ def test_replies_that_grant_nothing_are_acknowledged_at_once(process: Process) -
 def test_a_grant_that_a_withdrawal_finds_goes_to_the_waiting_caller(process: Process) -> None:
     """The first leader's reply is lost. The next one accepts the withdrawal, but is too busy for the call."""
     call = process.begin()
-    process.tracker.time_out(call)
+    process.tracker.timeouts.time_out(call)
     process.tracker.perform()
     process.receive(Busy(SESSION, 1))
     process.answer(2, 2)
@@ -288,7 +289,7 @@ def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Pr
     """Nobody would take a grant any more."""
     grace_s = process.tracker.messenger.boot.config.cancel_timeout_s
     call = process.begin()
-    process.tracker.time_out(call)
+    process.tracker.timeouts.time_out(call)
     process.tracker.perform()
     assert process.commands() == [(1, acquire("1")), (2, Cancel(1, timed_out=True))]
     process.tracker.tick(time.monotonic() + grace_s - 1)
@@ -309,7 +310,7 @@ def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Pr
 
 def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Process) -> None:
     call = process.begin()
-    process.tracker.time_out(call)
+    process.tracker.timeouts.time_out(call)
     refusal = encode_message(Refusal("CallTimeout", "withdrawn"))
     process.receive(Reply(SESSION, 1, Outcome.REFUSED, refusal))
     process.answer(2, 0)
@@ -321,11 +322,11 @@ def test_a_call_whose_withdrawal_is_confirmed_raises_call_timeout(process: Proce
 
 
 def test_a_timed_out_call_that_no_leader_took_ends_at_once(process: Process) -> None:
-    assert process.tracker._session is not None
-    process.tracker._session.acknowledge(9, time.monotonic())
+    assert process.tracker.sessions.current is not None
+    process.tracker.sessions.current.acknowledge(9, time.monotonic())
     process.receive(NotLeader(None, False))
     call = process.begin()
-    process.tracker.time_out(call)
+    process.tracker.timeouts.time_out(call)
     with pytest.raises(CallTimeout, match="majority of its acceptors"):
         call.result()
     process.taken()
@@ -458,10 +459,10 @@ def test_the_report_of_a_recovery_passes_to_the_next_call_if_its_caller_has_left
         process.answer(question.entry.seq, 86_400 * 10**9)
 
     lost = recovered_id(ENSEMBLE, "0" * 32)
-    process.tracker.succeed("an unrelated ensemble", SESSION)
+    process.tracker.inherit_loss("an unrelated ensemble", SESSION)
     for former in (ENSEMBLE, lost, recovered_id(ENSEMBLE, "1" * 32)):
-        process.tracker.succeed(former)
-    process.tracker.succeed(ENSEMBLE, SESSION)
+        process.tracker.inherit_loss(former)
+    process.tracker.inherit_loss(ENSEMBLE, SESSION)
     assert process.tracker.last_used == lost, "the first loss is the one to report"
     not_told: list[Command] = [Lookup("name"), Call(1, "__repr__", "1", b"")]
     for seq, untold in enumerate(not_told, 1):
@@ -487,7 +488,7 @@ def test_after_a_restart_only_a_process_that_held_something_gets_an_error(proces
     assert (old.is_gone, old.is_recovered, old.gateway.member) == (True, False, GATEWAY)
     process.tracker = CallTracker(boot(Role.CLIENT), NoDiscovery(), "the same process")
     assert process.tracker.last_used == ""
-    process.tracker.succeed(old.last_used, old.left_session)
+    process.tracker.inherit_loss(old.last_used, old.left_session)
     process.tracker.connected(LEADER)
     process.receive(Leading())
     process.taken()

@@ -207,7 +207,7 @@ def test_a_write_that_was_never_sent_leaves_nothing(caller: Caller) -> None:
     caller.receive(NotLeader(None, has_quorum=True))
     first = caller.make("w1")
     caller.make("w2")
-    caller.step(caller.tracker.time_out, first)
+    caller.step(caller.tracker.timeouts.time_out, first)
     caller.receive(LEADING)
     assert (caller.out(), caller.entries["w2"].after) == (["w2"], ())
 
@@ -219,7 +219,7 @@ def test_a_write_that_the_leader_was_too_busy_for_is_not_acknowledged_out_of_tur
     caller.out()
     for seq in (1, 2):
         caller.receive(Busy(SESSION, seq))
-    caller.step(caller.tracker.time_out, second)
+    caller.step(caller.tracker.timeouts.time_out, second)
     with pytest.raises(CallTimeout):
         second.result()
     assert caller.acks() == ()
@@ -301,7 +301,7 @@ def test_an_awaited_call_without_its_arguments_holds_back_no_other_task(caller: 
 def test_a_call_that_times_out_without_its_arguments_frees_those_behind_it(caller: Caller) -> None:
     held = caller.make("w1", lacks_arguments=True)
     caller.make("w2")
-    caller.step(caller.tracker.time_out, held)
+    caller.step(caller.tracker.timeouts.time_out, held)
     caller.step(caller.tracker.complete, held, held.command)
     assert caller.out() == ["w2"]
     with pytest.raises(CallTimeout, match="waited for an ObjectRef"):

@@ -175,8 +175,8 @@ def test_a_block_that_outlives_its_ray_task_says_so(
     held, tracker = kind.make(ensemble), ensemble.client.tracker
 
     def end_task() -> None:
-        monkeypatch.setattr(tracker, "_is_task_running", lambda _: False)
-        while tracker.tasks:
+        monkeypatch.setattr(tracker.tasks, "_is_running", lambda _: False)
+        while tracker.tasks.idle_ticks:
             ensemble.settle()
 
     monkeypatch.setattr("concoord_ray.api.handle.current_owner", lambda: "1@task")

@@ -17,7 +17,7 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import HandingOver, KeepAlive, Leading, NotLeader
 from concoord_ray.roles.member_directory import MembersChanged, Moved
 from tests.client.test_call_lifecycle import Process, acquire
-from tests.client.test_late_timeouts import Caller
+from tests.client.test_call_timeouts import Caller
 from tests.support.roles import LEADER, NoDiscovery, Sent
 
 

@@ -6,11 +6,11 @@ import pytest
 
 from concoord_ray.client.leader_tracking import Absence
 from concoord_ray.client.request_retries import Failed, RequestSender, ToReplica
-from concoord_ray.client.session import ClientSession
+from concoord_ray.client.session import ClientSession, SessionKeeper
 from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown, Overloaded, QuorumLost
 from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.protocol.commands import Cancel, Entry, OpenSession, Outcome
+from concoord_ray.protocol.commands import OWN, REFUSED, Cancel, Entry, OpenSession, Outcome, Refusal, encode_message
 from concoord_ray.protocol.decoding import decode_command
 
 CONFIG = Config()
@@ -489,8 +489,8 @@ def test_a_session_is_opened_in_the_log_under_a_nonce() -> None:
     assert isinstance(message, Request)
     assert (message.entry.session, message.entry.seq) == (0, 77)
     assert decode_command(message.entry.command) == OpenSession(int(LEASE_S * 1e9), "me", shows_output=True)
-    assert opening.is_opening(reply(77, session=0))
-    assert not opening.is_opening(reply(77, session=5))
+    assert opening.is_opened_by(reply(77, session=0))
+    assert not opening.is_opened_by(reply(77, session=5))
     with pytest.raises(RuntimeError, match="not open"):
         opening.entry(Cancel(1))
     opening.opened(5)
@@ -611,3 +611,36 @@ def test_the_error_names_connected_replicas_that_do_not_answer() -> None:
     assert "replica 0, to which this process is connected, does not say who leads" in text
     one.disconnected(0, 0.0)
     assert "connected to none" in str(one.leadership.absence())
+
+
+def keeper_with_session() -> SessionKeeper:
+    keeper = SessionKeeper(RequestSender(Config(), 0.0, lambda: Absence("", "")), Config(), "a test")
+    keeper.open(77, 0.0)
+    assert keeper.is_opening
+    keeper.opened(5)
+    return keeper
+
+
+@pytest.mark.parametrize("was_idle", [True, False])
+@pytest.mark.parametrize("reaches_caller", [True, False])
+def test_an_expiry_is_left_to_report_only_if_it_lost_a_grant_unnoticed(was_idle: bool, reaches_caller: bool) -> None:
+    keeper = keeper_with_session()
+    refusal = Reply(5, 1, REFUSED, encode_message(Refusal("SessionExpired", "", was_idle=was_idle)))
+    assert keeper.expired(refusal, reaches_caller=reaches_caller) is was_idle
+    is_unreported = not (was_idle or reaches_caller)
+    assert (keeper.current, keeper.last_id, keeper.must_report_expiry) == (None, 5, is_unreported)
+    assert keeper.id_with_grants == (5 if is_unreported else OWN)
+
+
+def test_a_longer_lease_counts_once_it_is_confirmed_and_a_shorter_one_at_once() -> None:
+    keeper = keeper_with_session()
+    assert keeper.current is not None
+    usual_s = keeper.current.lease_s
+    keeper.leases.append(1000.0)
+    keeper.shorten_lease()
+    assert keeper.current.lease_s == usual_s
+    keeper.lease_confirmed(1000.0)
+    assert keeper.current.lease_s == 1000.0
+    keeper.leases.clear()
+    keeper.shorten_lease()
+    assert keeper.current.lease_s == usual_s

@@ -88,7 +88,7 @@ class ClientProcess:
     @property
     def session_id(self) -> int | None:
         """The id of the client's session, None if it has none yet."""
-        session = None if self.tracker is None else self.tracker._session
+        session = None if self.tracker is None else self.tracker.sessions.current
         return None if session is None else session.id
 
     @property
@@ -108,7 +108,7 @@ class ClientProcess:
 
     def time_out(self, call: SimulatedCall) -> None:
         """End a call that has timed out."""
-        self._hand_over(lambda tracker: tracker.time_out(call))
+        self._hand_over(lambda tracker: tracker.timeouts.time_out(call))
 
     def cancel(self, call: SimulatedCall) -> None:
         """Cancel a call whose result is not needed any more."""
@@ -124,7 +124,7 @@ class ClientProcess:
         """End the session, and retry until it has ended. The next call fails; the one after it opens a new session."""
 
         def close(tracker: CallTracker) -> None:
-            if tracker._session is None or tracker._session.id is None:
+            if tracker.sessions.current is None or tracker.sessions.current.id is None:
                 closed()
             else:
                 tracker.begin(_call_then(CloseSession(), ended))

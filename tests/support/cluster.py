@@ -126,7 +126,7 @@ class Client:
     def take_endings(self) -> None:
         endings, self.requests.endings = self.requests.endings, []
         for ending in endings:
-            if self.session.is_opening(ending):
+            if self.session.is_opened_by(ending):
                 assert isinstance(ending, Reply), ending
                 self.session.opened(result(ending))
                 continue

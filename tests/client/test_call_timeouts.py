@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.client import call_lifecycle
+from concoord_ray.client import call_lifecycle, call_timeouts
 from concoord_ray.client.pending_call import PARKS, PendingCall
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.client_messages import HeldUp
@@ -25,7 +25,8 @@ class Caller(Process):
     def __init__(self, sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = time.monotonic()
         self._timers: list[tuple[float, Callable[[], None]]] = []
-        monkeypatch.setattr(call_lifecycle, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        for module in (call_lifecycle, call_timeouts):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         monkeypatch.setattr(asyncio, "get_running_loop", lambda: self)
         super().__init__(sent, cancel_timeout_s=3.0)
 
@@ -117,7 +118,7 @@ def test_a_call_is_not_given_up_while_its_end_is_behind_a_later_burst(caller: Ca
 
 @pytest.mark.parametrize("is_answered", [False, True])
 def test_many_late_timeouts_cause_few_commands(sent: Sent, monkeypatch: pytest.MonkeyPatch, is_answered: bool) -> None:
-    monkeypatch.setattr(call_lifecycle, "_MOST_END_WAITS", 2)
+    monkeypatch.setattr(call_timeouts, "_MOST_END_WAITS", 2)
     caller = Caller(sent, monkeypatch)
     _, _, *rest = (caller.tries() for _ in range(50))
     if is_answered:

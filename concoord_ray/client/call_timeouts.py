@@ -1,0 +1,194 @@
+"""Decide when a call has waited for too long, and which error its caller gets then. A call can have two timeouts.
+
+**The caller's timeout**, as in ``options(timeout=1)``, is a timer in this process. If the call may have been executed
+by then, a ``Cancel`` lets the log decide between its result and CallTimeout. If that is not answered within
+``cancel_timeout_s``, the call is given up with OutcomeUnknown.
+
+**A method's own timeout**, as in ``acquire(timeout=1)``, is an event in the log, and so waits for the executor like any
+call. If the call is still unanswered after that timeout, an ``EndWait`` is sent. If that is not answered either, the
+call is given up.
+
+While a hand-over to another cluster makes progress, no call is given up that may have run, and no release is late. Only
+a call that was never sent still ends at its caller's deadline, since it is then certain to have no effect.
+
+All of this runs on the client's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from concoord_ray.client.pending_call import DONE, GIVES_BACK, PendingCall
+from concoord_ray.client.request_retries import RequestSender
+from concoord_ray.config import Config
+from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
+from concoord_ray.protocol.commands import Cancel, Command, EndWait
+
+#: The share of ``cancel_timeout_s`` after which a call that has timed out is given up. The remaining time allows for
+#: late timers, and for waking the caller.
+_GIVE_UP_AT = 0.9
+#: A call that is unanswered after its method's own timeout is given up after this many checks, which are spread over
+#: that share of ``cancel_timeout_s``. Counting checks instead of seconds leaves out any time in which this process does
+#: not run, or another thread holds the GIL.
+_WAIT_CHECKS = 5
+#: The most ``EndWait`` commands in flight. A burst of timeouts is late by design, and must not cause one of commands.
+_MOST_END_WAITS = 500
+
+_UNCONFIRMED = (
+    "The call timed out, and the ensemble did not confirm its cancellation within cancel_timeout_s: it may have been "
+    "executed, or may yet be. The cancellation is still retried, and releases any grant. Check the object before a "
+    "retry."
+)
+_NO_EFFECT = "The call timed out. It has no effect: a retry is safe."
+
+
+class CallTimeouts:
+    """The timers of one process's calls, and the calls that have timed out and wait for the log to confirm that."""
+
+    def __init__(
+        self,
+        config: Config,
+        requests: RequestSender,
+        *,
+        run_step: Callable[[Callable[[], None]], None],
+        send_own: Callable[[Command, int], PendingCall | None],
+        give_up: Callable[[PendingCall], None],
+    ) -> None:
+        """The three functions are those of the ``CallTracker``.
+
+        ``run_step`` runs a timer's function, and then sends what that has queued. ``send_own`` sends a command in a
+        session, and returns its call, or None if that session has ended. ``give_up`` fails a call that has timed out.
+        """
+        self._config = config
+        self._requests = requests
+        self._run_step = run_step
+        self._send_own = send_own
+        self._give_up = give_up
+        #: ``SENT`` calls that have timed out, the earliest first, each with the time at which it is given up if the log
+        #: has not confirmed its cancellation.
+        self._timed_out: dict[PendingCall, float] = {}
+        #: Until then no call that is late is given up, so that the first leader after a hand-over can answer it.
+        self._patient_until_s = 0.0
+        self._check_interval_s = _GIVE_UP_AT * config.cancel_timeout_s / _WAIT_CHECKS
+        #: The latest ``EndWait`` commands, the oldest first.
+        self._end_waits: deque[PendingCall] = deque(maxlen=_MOST_END_WAITS)
+
+    # The caller's timeout.
+
+    def watch_deadline(self, call: PendingCall) -> None:
+        """Have a call time out at its deadline, if it has one. Safe to repeat."""
+        if call.deadline_s is not None and call.timer is None:
+            left_s = max(0.0, call.deadline_s - time.monotonic())
+            call.timer = self._call_later(left_s, partial(self.time_out, call))
+
+    def time_out(self, call: PendingCall) -> None:
+        """Handle a call whose deadline has passed while its caller still waits.
+
+        If the call may have been executed, send a ``Cancel``: the log then decides whether the call ends with its
+        result or with CallTimeout. Otherwise fail the call at once. A release is never cancelled: its caller gets
+        OutcomeUnknown, and the release is still retried.
+        """
+        if call.ending is not None:
+            return
+        entry = call.entry
+        if call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
+            call.deadline_s = self._patient_until_s
+            call.timer = None
+            self.watch_deadline(call)
+        elif call.flags & GIVES_BACK:
+            call.fail(self.late_release_error())
+        elif entry is not None and self._requests.may_have_run(entry.session, entry.seq):
+            self._timed_out[call] = time.monotonic() + _GIVE_UP_AT * self._config.cancel_timeout_s
+            self._send_own(Cancel(entry.seq, timed_out=True), entry.session)
+        else:
+            self._give_up(call)
+
+    def has_timed_out(self, call: PendingCall) -> bool:
+        """Return whether ``time_out`` has sent a ``Cancel`` for a call. Under a new seq, the call would escape that."""
+        return call in self._timed_out
+
+    def tick(self, now_s: float) -> None:
+        """Give up the calls whose cancellation the log has not confirmed in time."""
+        if self._requests.leadership.is_handing_over(now_s):
+            self._patient_until_s = now_s + self._config.cancel_timeout_s
+        for call, until_s in list(self._timed_out.items()):
+            if max(until_s, self._patient_until_s) > now_s:
+                return
+            del self._timed_out[call]
+            if call.ending is None:
+                self._give_up(call)
+
+    # A method's own timeout.
+
+    def watch_wait(self, call: PendingCall, wait_s: float) -> None:
+        """Begin to check on a call if it is still unanswered a little after its method's own timeout, ``wait_s``."""
+        self._check_later(call, wait_s + self._check_interval_s, checks=0, end_wait=None)
+
+    def _check_later(self, call: PendingCall, after_s: float, checks: int, end_wait: PendingCall | None) -> None:
+        if call.ending is None:
+            call.wait_timer = self._call_later(after_s, partial(self._check_wait, call, checks + 1, end_wait))
+
+    def _check_wait(self, call: PendingCall, checks: int, end_wait: PendingCall | None) -> None:
+        """Check a call that is unanswered although its method's own timeout is over.
+
+        Send an ``EndWait`` for the call, and give the call up when ``checks`` reaches ``_WAIT_CHECKS``. ``checks``
+        counts the checks including this one, and ``end_wait`` is the ``EndWait`` if one was sent already.
+        """
+        if end_wait is not None and end_wait.state is DONE:
+            return  # The call may now wait for something else, as ``Condition.wait`` does for its lock.
+        requests = self._requests
+        entry = (end_wait or call).entry
+        since_s = time.monotonic() - self._check_interval_s
+        lacks_room = end_wait is None and self._has_too_many_end_waits()
+        # The count begins again while the delay is not the fault of a stuck ensemble. A call that cannot even have its
+        # ``EndWait`` is in a burst of timeouts, and any reply shows that the leader is working through that.
+        is_making_progress = (
+            requests.leadership.is_handing_over(time.monotonic())
+            or (lacks_room and requests.replied_at_s >= since_s)
+            or (entry is not None and requests.is_catching_up(entry.seq, since_s))
+        )
+        if is_making_progress:
+            checks = 1
+        elif checks == _WAIT_CHECKS:
+            self._give_up(call)
+        elif end_wait is None and entry is not None and not lacks_room:
+            end_wait = self._send_own(EndWait(entry.seq), entry.session)
+            if end_wait is not None:
+                self._end_waits.append(end_wait)
+        self._check_later(call, self._check_interval_s, checks, end_wait)
+
+    def _has_too_many_end_waits(self) -> bool:
+        latest = self._end_waits
+        return len(latest) == latest.maxlen and latest[0].state is not DONE
+
+    def _call_later(self, delay_s: float, step: Callable[[], None]) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(delay_s, self._run_step, step)
+
+    # Errors.
+
+    def timeout_error(self, *, may_have_run: bool, waits_for_refs: bool) -> ConcoordError:
+        """Return the error for a call that is given up. It says what has delayed the call."""
+        requests = self._requests
+        if waits_for_refs:
+            cause = "It waited for an ObjectRef among its arguments, or those of an earlier call to the same object."
+        elif requests.leader is None:
+            cause = str(requests.leadership.absence())
+        elif requests.in_the_way:
+            cause = f"It waited behind {requests.in_the_way}: an ensemble executes one call at a time."
+        else:
+            cause = "concoord.status() shows the leader and what it is executing."
+        return OutcomeUnknown(f"{_UNCONFIRMED} {cause}") if may_have_run else CallTimeout(f"{_NO_EFFECT} {cause}")
+
+    def late_release_error(self) -> OutcomeUnknown:
+        """Return the error for a caller that stops waiting for a release, which goes on without it."""
+        requests = self._requests
+        cause = f" No leader was found: {requests.leadership.absence().reason}." if requests.leader is None else ""
+        return OutcomeUnknown(
+            f"The ensemble has not confirmed this release yet. Do not repeat it: a second one might free what another "
+            f"caller holds by then. This process keeps retrying until it is executed, or until the process ends, which "
+            f"releases all that it holds.{cause} concoord.status() shows the leader."
+        )

@@ -1,0 +1,195 @@
+"""Tell callers that what they held is lost: their session has expired, or their ensemble was stopped or replaced."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import logging
+from datetime import datetime, timezone
+
+from concoord_ray.client.calls import unpack
+from concoord_ray.client.pending_call import DONE, GIVES_BACK, PendingCall
+from concoord_ray.errors import LOST_BY, ConcoordError, NoSuchObject, OutcomeUnknown, QuorumLost, SessionExpired
+from concoord_ray.protocol.commands import OWN, Call, HasGrants, KeptUntil
+from concoord_ray.protocol.lineage import is_recovery
+
+logger = logging.getLogger(__name__)
+
+_EXPIRED = (
+    "This process was silent for longer than its lease, or an operator ended its session, and what it held was "
+    "released. This call was not sent; the next one opens a new session. Acquire again what you need. To hold the GIL "
+    "for long, use 'with concoord.lease(seconds)'."
+)
+_EXPIRED_IN_BLOCK = (
+    "This process was silent for longer than its lease while it was in the block, or an operator ended its session. "
+    "What the block held was released then, and others may have held it since. To hold the GIL for long, use 'with "
+    "concoord.lease(seconds)'."
+)
+_RESTARTED = (
+    "The ensemble was stopped and started again, or got a new secret, while this process held something. That is "
+    "released when its lease ends, and others may have held it since. This call was not executed. Acquire again what "
+    "you need."
+)
+
+
+class _Stage(enum.Enum):
+    """The stages of telling a caller what a recovery or a restart of the ensemble has taken from it.
+
+    Exactly one call gets a SessionExpired for that::
+
+                 restart              it held something           a method is called
+        NONE ───────────▶ POSSIBLE ─────────────────────▶ UNTOLD ───────────────────▶ TELLING ──▶ NONE
+         │ ▲                 │                             ▲  ▲                          │
+         │ └─────────────────┘ it held nothing             │  └──────────────────────────┘
+         └─────────────────────────────────────────────────┘      that caller has stopped waiting
+                              recovery
+    """
+
+    NONE = enum.auto()
+    #: The ensemble is being asked whether the former session held anything. All calls wait for the answer.
+    POSSIBLE = enum.auto()
+    #: The next call of a method is not sent, and gets the error.
+    UNTOLD = enum.auto()
+    #: That call waits, while the ensemble is being asked up to when its state was kept. Other calls go on.
+    TELLING = enum.auto()
+
+
+NO_LOSS = _Stage.NONE  # Every call checks for it, and a global is quicker than an enum's attribute.
+
+
+class LossNotice:
+    """The one SessionExpired that a process gets when it goes on after a recovery or a restart of its ensemble.
+
+    This class makes the reads that find out what was lost, and handles their answers. The ``CallTracker`` sends them.
+    """
+
+    def __init__(self) -> None:
+        self.stage = _Stage.NONE
+        #: The id of the ensemble in which this process has had the loss; empty if it has had none.
+        self.former_ensemble = ""
+        #: After a restart, the session that this process had before it; otherwise ``OWN``.
+        self.former_session = OWN
+
+    def expect(self, former: str, left_session: int, *, ensemble: str) -> None:
+        """Note that this process has used the ensemble ``former``, and now uses ``ensemble``. Both are ids."""
+        if self.stage is not _Stage.NONE:  # The first loss is the one to report.
+            return
+        if is_recovery(former, ensemble):
+            self.former_ensemble = former
+            self.stage = _Stage.UNTOLD
+        elif former == ensemble and left_session != OWN:
+            self.former_ensemble = former
+            self.former_session = left_session
+            self.stage = _Stage.POSSIBLE
+
+    def leave_behind(self, session: int) -> None:
+        """Keep the session that this process had when its ensemble went away, for the process's next client."""
+        if self.former_session == OWN:
+            self.former_session = session
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether it depends on ``ask_about_former_session`` if there is a loss."""
+        return self.stage is _Stage.POSSIBLE
+
+    def is_for(self, call: PendingCall) -> bool:
+        """Return whether this call gets the error. A proxy's ``repr`` would hide it from its caller."""
+        is_method = type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
+        return self.stage is _Stage.UNTOLD and is_method
+
+    def holds_back(self, call: PendingCall) -> bool:
+        """Return whether a call must not be sent, since it gets the error or may yet."""
+        # The tracker's own commands name their session. They go on, since the question is one of them.
+        return self.is_for(call) or (self.stage is _Stage.POSSIBLE and not call.session)
+
+    def ask_about_former_session(self, session: int) -> PendingCall:
+        """Return the read, to be sent in ``session``, whose answer says whether the former session held anything."""
+
+        def answered(question: PendingCall) -> None:
+            assert question.ending is not None
+            self.stage = _Stage.UNTOLD
+            with contextlib.suppress(ConcoordError):  # Without an answer, it may have held something.
+                if not unpack(question.ending):
+                    self._forget()
+
+        question = PendingCall(HasGrants(self.former_session), readonly=True)
+        question.session = session
+        question.on_end = answered
+        return question
+
+    def ask_and_tell(self, call: PendingCall, *, name: str, ensemble: str) -> PendingCall:
+        """Return the read that asks up to when the state was kept. Its answer makes ``call`` fail with the error.
+
+        ``name`` and ``ensemble`` are the name and the id of the present ensemble.
+        """
+        former = self.former_ensemble
+
+        def answered(question: PendingCall) -> None:
+            assert question.ending is not None
+            self.stage = _Stage.UNTOLD  # If this caller is not told below, the next one is.
+            try:
+                kept_until_ns = unpack(question.ending)
+            except ConcoordError as error:
+                call.fail(error)
+                return
+            if call.ending is None:
+                text = _RESTARTED if former == ensemble else _recovery_text(name, kept_until_ns)
+                logger.warning("%s", text)  # Nobody may read the call's ObjectRef.
+                self._forget()
+                call.fail(expiry_error(call, text))
+
+        call.state = DONE
+        self.stage = _Stage.TELLING
+        question = PendingCall(KeptUntil(former), readonly=True)
+        question.on_end = answered
+        return question
+
+    def _forget(self) -> None:
+        self.stage = _Stage.NONE
+        self.former_ensemble = ""
+        self.former_session = OWN
+
+
+def _recovery_text(name: str, kept_until_ns: int) -> str:
+    moment = datetime.fromtimestamp(kept_until_ns / 1e9, timezone.utc).isoformat(timespec="milliseconds")
+    kept = f"Its state was kept up to {moment}, and later calls are lost" if kept_until_ns else "All its calls are lost"
+    return (
+        f"The ensemble {name!r} has started again after a sudden loss or a recovery. {kept}. What this process held "
+        f"was released. This call was not executed. Handles work again from now on: acquire again what you need."
+    )
+
+
+def expiry_error(call: PendingCall, text: str) -> ConcoordError:
+    """Return the error for a call whose session has expired. For a release it is also a GrantLost."""
+    return (LOST_BY[SessionExpired] if call.flags & GIVES_BACK else SessionExpired)(text)
+
+
+def unsent_expiry_error(call: PendingCall) -> ConcoordError:
+    """Return the error for a call that is not sent, since this process knows that its session has expired."""
+    return expiry_error(call, _EXPIRED_IN_BLOCK if call.session else _EXPIRED)
+
+
+def closed_client_error(name: str, *, is_gone: bool, may_have_run: bool) -> ConcoordError:
+    """Return the error for an unfinished call of a closed client. ``is_gone`` says that its ensemble has ended."""
+    advice = "Get the object again with concoord.get(...)"
+    if is_gone:
+        event = f"The ensemble {name!r} was shut down, recovered or given a new secret"
+    else:
+        event = f"This process's connection to ensemble {name!r} was closed"
+    if may_have_run:
+        return OutcomeUnknown(
+            f"{event} while this call waited: it may have been executed. {advice}, and check it before a retry."
+        )
+    return (NoSuchObject if is_gone else SessionExpired)(f"{event}; the call was not executed. {advice}.")
+
+
+def replaced_ensemble_error(name: str, *, may_have_run: bool, gives_back: bool) -> ConcoordError:
+    """Return the error for a call that was meant for an ensemble which a recovered one has replaced."""
+    event = f"The ensemble {name!r} was replaced after a sudden loss or by a recovery"
+    if gives_back:
+        return LOST_BY[SessionExpired](f"{event}, which has released all that this process held.")
+    if may_have_run:
+        return OutcomeUnknown(
+            f"{event} while this call waited: it may have been executed. Check the object before a retry."
+        )
+    return QuorumLost(f"{event}. This call was not executed: a retry is safe, with the same handle.")
