@@ -13,8 +13,8 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
    Otherwise the leader proposes a fault record, "this object is quarantined from slot s, entry i"
    (``replication.quarantine_proposals``).
-4. Each replica finds the fault record ahead in its log, and goes on. ``state_machine.quarantine`` suspends the object
-   just before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's
+4. Each replica finds the fault record ahead in its log, and goes on. ``state_machine.fault_records`` suspends the
+   object just before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's
    snapshot.
 
 A fault in a read, in a snapshot or in a comparison of states leads to a fault record too, which holds from its own
@@ -31,7 +31,7 @@ object differs again, such copies follow all its calls (``replication.uncommitte
 
 **Clocks and random numbers** are the same on every replica:
 
-1. The leader puts the time and fresh entropy into each batch. ``state_machine.calls.Calls.seed`` adds a name for the
+1. The leader puts the time and fresh entropy into each batch. ``state_machine.random_seeds`` adds a name for the
    call that depends on no other call.
 2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
    (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real

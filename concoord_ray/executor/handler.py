@@ -32,7 +32,6 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.quarantine_modes import is_frozen
 from concoord_ray.state_machine.state_machine import StateMachine
 
 #: Once a job (an ``Execute`` request) has taken this long, it ends after the current slot. The replies so far can then
@@ -66,15 +65,15 @@ class RequestHandler:
 
     def trim(self) -> bool:
         """Do ``Trimmer.trim``. Deleted objects may have cycles, which Python would not collect while it is at rest."""
-        calls = self.machine.calls
-        is_trimmed = self._trimmer.trim(collects=calls.has_deleted and not self._has_kept_garbage)
-        calls.has_deleted &= not is_trimmed
+        deletion = self.machine.deletion
+        is_trimmed = self._trimmer.trim(collects=deletion.has_deleted and not self._has_kept_garbage)
+        deletion.has_deleted &= not is_trimmed
         return is_trimmed
 
     def _execute(self, job: Execute) -> Executed:
         machine = self.machine
         applied = None
-        state = machine.calls.state
+        state = machine.state
         replies: list[Reply | None] = []
         end = state.next_slot + len(job.values)
         names = self._names(job.sampled) if job.sampled else None
@@ -87,7 +86,7 @@ class RequestHandler:
             machine.copies.catch_up(job.plan)
             for value in job.values:
                 machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records, job.plan)
-                if machine.calls.applied.copy is not None or (state.next_slot < end and time.monotonic() > until_s):
+                if machine.outbox.applied.copy is not None or (state.next_slot < end and time.monotonic() > until_s):
                     break
             applied = machine.take_applied()
         MARKER.slot = OUTSIDE_LOG
@@ -107,9 +106,9 @@ class RequestHandler:
         return Executed(applied, replies, names, held)
 
     def _names(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
-        calls = self.machine.calls
-        objects = {each: name for each, _ in sampled if (name := calls.named(each))}
-        return objects, {each: calls.describe(each) for _, each in sampled if each in calls.state.sessions}
+        effects = self.machine.effects
+        objects = {each: name for each, _ in sampled if (name := effects.named(each))}
+        return objects, {each: effects.describe(each) for _, each in sampled if each in effects.state.sessions}
 
     def _restore(self, request: Restore) -> Executed:
         data = ChunkedBytes(self._pieces)
@@ -122,7 +121,7 @@ class RequestHandler:
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
         machine = self.machine
-        omitted = [*request.faults, *(each for each in request.earlier if is_frozen(machine.calls, each.objects[0]))]
+        omitted = [*request.faults, *(each for each in request.earlier if machine.state.is_frozen(each.objects[0]))]
         warned: dict[str, str] = {}
 
         def note(message: Warning | str, _: type[Warning], file: str, line: int, *_more: object) -> None:

@@ -25,6 +25,6 @@ then reads (``reads``). A command above 256 kB is attached to its messages inste
 - ``backlog.Backlog``: the commands that the leader has accepted and not yet executed.
 - ``reads.Reads``: the reads that the leader has not yet answered.
 - ``roles.peer_sender.PeerSender``: large values on their way to one member.
-- ``state_machine.calls.Calls.crowded``: the replies that a session has not yet acknowledged.
+- ``state_machine.answer_limits``: the replies that a session has not yet acknowledged.
 - ``roles.reply_queues.Replies``: the replies on their way to one client.
 """

@@ -1,20 +1,37 @@
 """The replicated state machine. It executes decided slots in order, and runs only in executor processes.
 
-Each module imports only from those below it:
+``state_machine`` builds the parts below, gives each the others that it needs, and passes each command to its handler.
+All of them work on the one ``state``, whose parts are in ``tables``. ``snapshot`` turns it into bytes, and back.
 
-- ``state_machine``: executes slots, and passes each command to its handler.
-- ``audit``: describes deletions, upgrades and the like for the leader's log.
-- ``reads``: answers reads, which do not enter the log.
-- ``replication_by_state``: makes and takes the copies of groups that are replicated by state.
-- ``idempotent_calls``: executes a call with an idempotency key once.
-- ``families``: creates the objects for the keys that a command needs.
-- ``lifecycle``: creates, upgrades and deletes objects.
-- ``async_calls``: runs the callbacks of the event loop, and carries tasks over an upgrade.
-- ``quarantine``: applies the log's records of faults in user code.
-- ``quarantine_modes``: suspends an object or freezes a whole group, and undoes that.
-- ``snapshot``: turns the state into bytes, and back.
-- ``calls``: answers, parks and cancels calls; ends sessions; fires timers.
-- ``divergence_checks``: decides which objects the replicas compare, and finds where this one differs from the leader.
-- ``state``: declares the state that all of these work on.
-- ``tables``: the parts of the state, such as objects, their code, and sessions.
+While a method runs, it reaches the state machine through ``effects``, and these serve it:
+
+- ``outbox`` collects replies and reports for the replica, within ``answer_limits``, and with ``printed_text_buffer``.
+- ``parked_calls`` records which calls wait; ``async_calls`` runs the event loop.
+- ``token_counter`` issues fencing tokens; ``random_seeds`` derives random numbers from the log.
+- ``idempotent_answers`` stores the answers for idempotency keys.
+- ``execution_notes`` notes which code has run, and what it has answered or raised.
+
+Calls and sessions:
+
+- ``method_results`` turns a method's result into an answer. ``reads`` answers the reads that call no method.
+- ``guarded_calls`` runs ``@when`` calls; ``idempotent_calls`` executes a call with an idempotency key once.
+- ``timers`` fires timeouts, timers and alarms.
+- ``cancellation`` withdraws calls and gives grants back; ``session_lifecycle`` ends sessions and Ray tasks.
+
+Objects:
+
+- ``object_creation``, ``object_deletion``, ``upgrade_command`` and ``object_restore`` execute those commands, and
+  ``audit`` describes them for the leader's log.
+- ``families`` creates the objects for the keys that a command needs; ``idle_keys`` deletes those that nobody calls.
+
+Faults of user code:
+
+- ``fault_records`` applies the log's records of faults, and ``quarantine`` lists the objects that they have stopped.
+- ``quarantine_modes`` suspends an object or freezes a group; ``quarantine_errors`` words what its callers are told.
+- ``quarantine_resume`` replays the calls that were kept, and ends a quarantine.
+
+Code that cannot be repeated:
+
+- ``divergence_checks`` decides which objects the replicas compare, and finds where this one differs from the leader.
+- ``replication_by_state`` makes and takes copies of groups; ``mode_changes`` records which objects need them.
 """

@@ -16,9 +16,9 @@ from typing_extensions import override
 from concoord_ray import coroutines
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current, entered
-from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.divergence_checks import note_run
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, Waiter, current, entered
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import run
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
@@ -48,100 +48,112 @@ class _PostponedCallbacks(Primitive):
             current().effects.schedule(callback)
 
 
-def run_callbacks(calls: Calls) -> None:
-    """Run the callbacks that are ready, and those that these make ready. ``Calls.ready`` is empty afterwards."""
-    by_group: dict[Group | None, list[coroutines.Callback]] = {}
-    for callback in _take_ready(calls):
-        by_group.setdefault(calls.state.objects.group(callback.owner.object_id), []).append(callback)
-    by_group.pop(None, None)  # Their objects are gone.
-    with coroutines.running():
-        for callbacks in by_group.values():
-            _take_turn(calls, callbacks)
+class CallbackRunner:
+    """Holds the callbacks that are ready, and runs them."""
 
+    def __init__(self, state: ReplicatedState, effects: Effects, notes: ExecutionNotes) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        #: The callbacks that have to run before the next command.
+        self.ready: list[coroutines.Callback] = []
+        #: While an async method goes on after an ``await``: its parked call, which gets what it prints.
+        self.resumed: Waiter | None = None
 
-def _take_ready(calls: Calls) -> list[coroutines.Callback]:
-    ready = calls.ready
-    calls.ready = []
-    return ready
+    def schedule(self, callback: coroutines.Callback) -> None:
+        """Have a callback run before the next command."""
+        self.ready.append(callback)
 
+    def run_ready(self) -> None:
+        """Run the callbacks that are ready, and those that these make ready. ``ready`` is empty afterwards."""
+        by_group: dict[Group, list[coroutines.Callback]] = {}
+        for callback in self._take_ready():
+            group = self._state.objects.group(callback.owner.object_id)
+            if group is not None:  # Else its object is gone.
+                by_group.setdefault(group, []).append(callback)
+        with coroutines.running():
+            for callbacks in by_group.values():
+                self._run_turn(callbacks)
 
-def _take_turn(calls: Calls, callbacks: list[coroutines.Callback]) -> None:
-    """Run one group's callbacks. Each group has its own budget, so that it does not depend on the others."""
-    steps = n_run = 0
-    later: list[coroutines.Callback] = []
-    while callbacks and steps < _STEPS_PER_TURN:
+    def _take_ready(self) -> list[coroutines.Callback]:
+        ready = self.ready
+        self.ready = []
+        return ready
+
+    def _run_turn(self, callbacks: list[coroutines.Callback]) -> None:
+        """Run one group's callbacks. Each group has its own budget, so that it does not depend on the others."""
+        n_steps = 0
+        n_callbacks = 0
+        quarantined: list[coroutines.Callback] = []
+        while callbacks and n_steps < _STEPS_PER_TURN:
+            for callback in callbacks:
+                if self._is_quarantined(callback.owner.object_id):
+                    quarantined.append(callback)
+                elif not callback.cancelled():
+                    n_steps += self._run_callback(callback)
+                    n_callbacks += 1
+            callbacks = self._take_ready()
+        pause_ns = _PAUSE_NS * min(max(1, n_callbacks), _STEPS_PER_TURN)
+        self._postpone(quarantined + callbacks, pause_ns)
+
+    def _run_callback(self, callback: coroutines.Callback) -> int:
+        """Run a callback, and return the number of steps that it counts as."""
+        state = self._state
+        object_id = callback.owner.object_id
+        task = coroutines.task_of(callback)
+        name = getattr(callback.function, "__name__", "a callback") if task is None else task.method
+        mark(object_id, f"{state.objects.class_name(object_id)}.{name}")
+        state.touched[object_id] = None
+        self._notes.note_run(object_id, name)
+        # The callback of a timer must not seem early to the code that has set it.
+        state.tick_until(object_id, callback.lead_ns)
+        context = CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)
+        context.begin_user_code()
+        self.resumed = None if task is None else task.owner.waiter_of(task)
+        error = run(context, _call_and_drop_result, (callback.function, callback.args))
+        self.resumed = None
+        state.tick(object_id)
+        if error is not None:
+            kind = "callback" if task is None else "task"
+            self._notes.report_background_error(object_id, f"the {kind} {name}", error)
+        is_polling = task is not None and task.n_spins > _POLLING_SPINS
+        return _STEPS_PER_POLL if is_polling else 1
+
+    def _is_quarantined(self, object_id: int) -> bool:
+        return self._state.is_frozen(object_id) or self._state.is_suspended(object_id)
+
+    def _postpone(self, callbacks: list[coroutines.Callback], pause_ns: int) -> None:
+        """Set an alarm for each object's callbacks. That of a quarantined object rings when the quarantine ends."""
+        state = self._state
+        by_object: dict[int, list[coroutines.Callback]] = {}
         for callback in callbacks:
-            if _is_quarantined(calls, callback.owner.object_id):
-                later.append(callback)
-            elif not callback.cancelled():
-                steps += _run(calls, callback)
-                n_run += 1
-        callbacks = _take_ready(calls)
-    _put_off(calls, later + callbacks, _PAUSE_NS * min(max(1, n_run), _STEPS_PER_TURN))
+            by_object.setdefault(callback.owner.object_id, []).append(callback)
+        for object_id, of_object in by_object.items():
+            alarm = Alarm(_PostponedCallbacks(object_id, of_object), state.time_ns + pause_ns)
+            group = state.objects.group(object_id)
+            if group is not None and group.frozen is not None:
+                group.frozen.alarms.append(alarm)
+                continue
+            if state.is_suspended(object_id):
+                alarm.deadline_ns = ON_HOLD_NS
+            state.set_alarm(alarm)
 
 
-def _run(calls: Calls, callback: coroutines.Callback) -> int:
-    """Run a callback, and return the number of steps that it counts as."""
-    object_id = callback.owner.object_id
-    task = coroutines.task_of(callback)
-    name = getattr(callback.function, "__name__", "a callback") if task is None else task.method
-    mark(object_id, f"{calls.state.objects.class_name(object_id)}.{name}")
-    calls.touched[object_id] = None
-    note_run(calls.state, object_id, name, calls.marker.entry)
-    # The callback of a timer must not seem early to the code that has set it.
-    calls.tick(object_id, max(0, callback.lead_ns - calls.lead_ns(object_id)))
-    context = CallContext(calls, 0, 0, "", object_id)
-    context.begin_user_code()
-    calls.resumed = None if task is None else task.owner.waiter_of(task)
-    error = run(context, _call, (callback.function, callback.args))
-    calls.resumed = None
-    calls.tick(object_id)
-    if error is not None:
-        calls.report_error(object_id, f"the {'callback' if task is None else 'task'} {name}", error)
-    return _STEPS_PER_POLL if task is not None and task.n_spins > _POLLING_SPINS else 1
-
-
-def _call(function: Any, args: tuple[Any, ...]) -> None:
+def _call_and_drop_result(function: Any, args: tuple[Any, ...]) -> None:
     function(*args)
 
 
-def _is_quarantined(calls: Calls, object_id: int) -> bool:
-    objects = calls.state.objects
-    group = objects.group(object_id)
-    record = objects.record(object_id)
-    return (group is not None and group.frozen is not None) or (record is not None and record.suspension is not None)
-
-
-def _put_off(calls: Calls, callbacks: list[coroutines.Callback], pause_ns: int) -> None:
-    """Set an alarm for each object's callbacks. That of a quarantined object rings when the quarantine has ended."""
-    state = calls.state
-    by_object: dict[int, list[coroutines.Callback]] = {}
-    for callback in callbacks:
-        by_object.setdefault(callback.owner.object_id, []).append(callback)
-    for object_id, own in by_object.items():
-        alarm = Alarm(_PostponedCallbacks(object_id, own), state.time_ns + pause_ns)
-        group = state.objects.group(object_id)
-        if group is not None and group.frozen is not None:
-            group.frozen.alarms.append(alarm)
-            continue
-        if _is_quarantined(calls, object_id):
-            alarm.deadline_ns = ON_HOLD_NS
-        state.timers.set(alarm)
-        state.objects.note_target(object_id)
-        calls.may_have_timers = True
-
-
-def carry_over(calls: Calls, object_ids: Iterable[int], *, is_other_python: bool) -> list[str]:
-    """Move the tasks in the groups of upgraded objects to the new code. Return the await of each cancelled one."""
+def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_python: bool) -> list[str]:
+    """Move the tasks in upgraded groups to the new code. Return the await of each task that had to be cancelled."""
     cancelled = []
     new_codes: dict[tuple[Code, ...], coroutines.NewCode] = {}
-    for group in dict.fromkeys(filter(None, map(calls.state.objects.group, object_ids))):
+    for group in groups:
         for object_id, record in group.objects.items():
             if record.tasks is None or not record.tasks.pending:
                 continue
             if group.codes not in new_codes:
                 parts = Parts((cls for code in group.codes for cls in code.classes.values()), has_items=False)
                 new_codes[group.codes] = coroutines.NewCode(parts.functions)
-            with entered(CallContext(calls, 0, 0, "", object_id)):
+            with entered(CallContext(effects, session=0, seq=0, caller="", object_id=object_id)):
                 cancelled += new_codes[group.codes].carry_over(record.tasks, is_other_python=is_other_python)
     return cancelled

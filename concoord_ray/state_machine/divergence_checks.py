@@ -33,7 +33,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import Applied, Divergence
-from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.state import FirstRun, ReplicatedState
 from concoord_ray.state_machine.tables.group_data import rough_size
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS, Mode
@@ -77,7 +77,7 @@ def note_run(state: ReplicatedState, object_id: int, method: str, entry: int) ->
     if record is None or not may_differ(record, method):
         return
     if state.modes and _needs_copy(state, record, method):
-        state.copied.setdefault(object_id, (entry, method))
+        state.copied.setdefault(object_id, FirstRun(entry, method))
         _make_due(state, -object_id)
     elif object_id not in state.uncompared:
         _make_due(state, object_id)

@@ -18,14 +18,14 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.errors import NoSuchObject, ObjectExists
-from concoord_ray.protocol.commands import Command, Create, FaultKind
+from concoord_ray.protocol.commands import Call, Command, Create, FaultKind
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import FamilyKey, keyed_name
-from concoord_ray.runtime.context import CallContext
-from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.divergence_checks import note_run
-from concoord_ray.state_machine.lifecycle import Lifecycle
-from concoord_ray.state_machine.quarantine import Quarantines
+from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.fault_records import FaultRecords
+from concoord_ray.state_machine.object_creation import Creation, refuse_if_too_long
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.replication_modes import Mode
@@ -35,55 +35,72 @@ from concoord_ray.state_machine.tables.sessions import Session
 class Families:
     """Finds or creates the objects for the keys that a command lists."""
 
-    def __init__(self, calls: Calls, quarantines: Quarantines, lifecycle: Lifecycle) -> None:
-        self._calls = calls
-        self._quarantines = quarantines
-        self._lifecycle = lifecycle
+    def __init__(
+        self, state: ReplicatedState, effects: Effects, notes: ExecutionNotes, creation: Creation, faults: FaultRecords
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._creation = creation
+        self._faults = faults
 
-    def provide(self, session: Session, seq: int, command: Any) -> tuple[Command, Answer | None]:
+    def provide_objects(self, session: Session, seq: int, command: Any) -> tuple[Command, Answer | None]:
         """Create the missing objects for the ``family_keys`` of a ``Call`` or ``Create``.
 
         Return the command to execute, in which a call of a key has become a call of that key's object. If an object
         cannot be created, also return the error.
         """
-        calls = self._calls
-        objects = calls.state.objects
-        keyed_objects = calls.state.keyed_objects
+        objects = self._state.objects
         first_id = objects.next_id
         objects.next_id += len(command.family_keys)
-        for object_id, key in enumerate(command.family_keys, first_id):
-            found: Record | Answer | None = keyed_objects.find(key)
-            if found is None:
-                found = self._create(session, CallContext(calls, session.id, seq, command.owner, object_id), key)
-            if isinstance(found, Answer):
-                objects.next_id += type(command) is Create  # A failed creation uses up its own id too.
-                return command, found
-            calls.touched[found.info.object_id] = None
-        if type(command) is Create:
-            return command, None
-        return replace(command, object_id=keyed_objects.target_of(command)), None
+        for new_id, key in enumerate(command.family_keys, first_id):
+            record = self._state.keyed_objects.find(key)
+            if record is None:
+                error = self._create(session, CallContext(self._effects, session.id, seq, command.owner, new_id), key)
+                if error is not None:
+                    if type(command) is Create:  # A failed creation uses up its own id too.
+                        objects.next_id += 1
+                    return command, error
+                record = objects[new_id]
+            self._state.touched[record.info.object_id] = None
+        if type(command) is Call:
+            command = replace(command, object_id=self._state.keyed_objects.target_of(command))
+        return command, None
 
-    def _create(self, session: Session, context: CallContext, key: FamilyKey) -> Record | Answer:
-        """Create the object for a key, with the id ``context.object_id``."""
-        calls = self._calls
-        object_id = context.object_id
-        objects = calls.state.objects
-        family = objects.record(key[0])
+    def _create(self, session: Session, context: CallContext, key: FamilyKey) -> Answer | None:
+        """Create the object for a key, with the id ``context.object_id``. Return the error if that fails."""
+        objects = self._state.objects
+        family_id, key_text = key
+        family = objects.record(family_id)
         if family is None or not family.info.is_family or family.info.is_closed:
-            return refuse(NoSuchObject(f"The family with id {key[0]} was deleted, with the objects of all its keys."))
-        if objects.find(name := keyed_name(family.info.name, key[1])) is not None:
+            text = f"The family with id {family_id} was deleted, with the objects of all its keys."
+            return refuse(NoSuchObject(text))
+        name = keyed_name(family.info.name, key_text)
+        if objects.find(name) is not None:
             return refuse(ObjectExists(f"An object called {name!r} exists, and is not of that family. Delete it."))
-        answer = self._lifecycle.no_room() or self._lifecycle.too_long("key", key[1][1:-1])
-        answer = answer or self._quarantines.intercept_creation(family, key[1], object_id)
-        if answer is None and objects.record(object_id) is None:
-            method = f"{family.info.class_name}.__init__"
-            mark(object_id, method, FaultKind.CONSTRUCTOR)
-            error = calls.state.constructors.create_keyed(context, family, key[1])
-            answer = self._lifecycle.after_constructor(session, context, error)
-            if answer is None and calls.state.modes.get(family.info.object_id) is Mode.DECLARED:
-                calls.state.modes[object_id] = Mode.DECLARED
-            note_run(calls.state, object_id, "__init__", calls.marker.entry)
-            calls.tick(object_id)
-            if answer is not None:
-                calls.note_error(object_id, method, answer, FaultKind.CONSTRUCTOR)
-        return answer or objects[object_id]
+        refusal = (
+            self._creation.refuse_if_no_room()
+            or refuse_if_too_long("key", key_text[1:-1])  # Without the quotes of a string.
+            or self._faults.intercept_creation(family, key_text, context.object_id)
+        )
+        if refusal is not None:
+            return refusal
+        if objects.record(context.object_id) is not None:  # It was added for a kept call, and is constructed later.
+            return None
+        return self._construct(session, context, family, key_text)
+
+    def _construct(self, session: Session, context: CallContext, family: Record, key_text: str) -> Answer | None:
+        """Run the constructor of the object for a key. Return its error, if any."""
+        state = self._state
+        object_id = context.object_id
+        method = f"{family.info.class_name}.__init__"
+        mark(object_id, method, FaultKind.CONSTRUCTOR)
+        error = state.constructors.create_keyed(context, family, key_text)
+        error = self._creation.finish_constructor(session, context, error)
+        if error is None and state.modes.get(family.info.object_id) is Mode.DECLARED:
+            state.modes[object_id] = Mode.DECLARED
+        self._notes.note_run(object_id, "__init__")
+        state.tick(object_id)  # The method that follows in the same entry gets a later time.
+        if error is not None:
+            self._notes.note_if_raised(object_id, method, error, FaultKind.CONSTRUCTOR)
+        return error

@@ -13,104 +13,160 @@ same task. The key gets the answer when the task ends, even if it is cancelled o
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 from concoord_ray import coroutines
 from concoord_ray.config import Config
-from concoord_ray.errors import IdempotencyError, Overloaded, ResultTooLarge
+from concoord_ray.errors import IdempotencyError, Overloaded
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag, Outcome
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, Waiter
+from concoord_ray.runtime.context import CallContext, Effects, Waiter
 from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
-from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.divergence_checks import note_run
+from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers, refuse_if_other_call
+from concoord_ray.state_machine.method_results import MethodResults
 from concoord_ray.state_machine.quarantine_modes import keep_release
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
-from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
+from concoord_ray.state_machine.tables.idempotency_keys import WaitingKey
 from concoord_ray.state_machine.tables.keyed_objects import FAMILY_METHODS
 from concoord_ray.state_machine.tables.sessions import Session
-
-#: Takes (session, seq, object id, method, result), and returns the call's answer. Returns None if the call is parked or
-#: answered already.
-Finish = Callable[[Session, int, int, str, Any], "Answer | None"]
 
 
 class IdempotentCalls:
     """The handler of calls that have an idempotency key."""
 
-    def __init__(self, calls: Calls, config: Config, finish: Finish) -> None:
-        self._calls = calls
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: Effects,
+        answers: IdempotentAnswers,
+        results: MethodResults,
+        cancellation: Cancellation,
+        config: Config,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._answers = answers
+        self._results = results
+        self._cancellation = cancellation
         self._config = config
-        self._finish = finish
-        calls.keep_keyed = self._woken
-        calls.store_keyed = self._store
 
     def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer | None:
         """Return the answer that is stored for ``key``. If the key is new, execute the call; return None if it waits.
 
-        A refusal does not use up a key, whether it is the ensemble's, as during a quarantine, or the exception of an
-        ``@undoable`` method, such as ``queue.Full``. A release that ``keep_release`` stores for a frozen group uses up
-        its key when the group thaws.
+        A release that ``keep_release`` stores for a frozen group uses up its key when the group thaws.
         """
-        state = self._calls.state
-        config = self._config
-        state.keys.expire(state.time_ns, config.idempotency_ttl_s)
-        used = state.keys.find(command.object_id, key.text)
-        info = state.objects.info(command.object_id)
+        state = self._state
+        object_id = command.object_id
+        state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
+        used = state.keys.find(object_id, key.text)
+        info = state.objects.info(object_id)
         flags = None if info is None else info.methods.get(command.method, FAMILY_METHODS.get(command.method))
         if used is not None:
             if self._would_leave_held(session, command, flags or 0):
-                return _still_held(command.method, key)
-            return self._answer_again(used, command, key)
+                return _refuse_still_held(command.method, key)
+            return self._answers.answer_repeat(used, command.method, key)
         if flags is None:  # There is no such object, or no such method, and the answer says so.
-            return self.read(session, seq, command)
+            return self._results.read_in_log(session, seq, command)
         if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
             return refuse(error)
-        tasks = state.objects[command.object_id].tasks
-        if tasks is not None and key.text in tasks.keyed and state.objects.find_usable(command.object_id):
-            return self._wait_again(session, seq, command, key, tasks.keyed[key.text])
-        n_keys = len(state.keys) + len(state.waiting_keys)
-        if n_keys >= config.max_idempotency_keys and not state.waiting_keys.find(command.object_id, key.text):
-            text = (
-                f"The ensemble has {n_keys} idempotency keys, and max_idempotency_keys is "
-                f"{config.max_idempotency_keys}. This call was not executed. Try again when older keys have expired; "
-                f"or raise the limit with concoord.restart(max_idempotency_keys=...), or shorten idempotency_ttl_s."
-            )
-            return refuse(Overloaded(text))
-        if state.quarantines.cases and keep_release(self._calls, session.id, seq, command):
+        tasks = state.objects[object_id].tasks
+        if tasks is not None and key.text in tasks.keyed and state.objects.find_usable(object_id):
+            return self._wait_for_first_call(session, seq, command, key, tasks.keyed[key.text])
+        if (refusal := self._refuse_if_no_room(object_id, key)) is not None:
+            return refusal
+        if state.quarantines.cases and keep_release(state, session.id, seq, command):
             return value(None)
+        return self._execute_first_call(session, seq, command, key, flags)
+
+    def _refuse_if_no_room(self, object_id: int, key: CallKey) -> Answer | None:
+        """Return a refusal if a new key would exceed ``max_idempotency_keys``. A key that waits is not new."""
+        state = self._state
+        limit = self._config.max_idempotency_keys
+        n_keys = len(state.keys) + len(state.waiting_keys)
+        if n_keys < limit or state.waiting_keys.find(object_id, key.text):
+            return None
+        text = (
+            f"The ensemble has {n_keys} idempotency keys, and max_idempotency_keys is {limit}. This call was not "
+            f"executed. Try again when older keys have expired; or raise the limit with "
+            f"concoord.restart(max_idempotency_keys=...), or shorten idempotency_ttl_s."
+        )
+        return refuse(Overloaded(text))
+
+    def _execute_first_call(self, session: Session, seq: int, command: Call, key: CallKey, flags: int) -> Answer | None:
+        """Execute a call whose key is not used up, and store its answer. Return None if the call waits.
+
+        A refusal does not use up the key, whether it is the ensemble's, as during a quarantine, or the exception of an
+        ``@undoable`` method, such as ``queue.Full``.
+        """
         is_undoable = bool(flags & MethodFlag.UNDOABLE)
+        answer: Answer | None
         if flags & MethodFlag.READONLY:
-            answer = self.read(session, seq, command)
-        elif (executed := self._execute(session, seq, command, may_wait=is_undoable)) is not None:
-            answer = executed
+            answer = self._results.read_in_log(session, seq, command)
         else:
-            if (task := self._task_of(session.parked[seq])) is not None:
+            answer = self._run_method(session, seq, command, may_wait=is_undoable)
+        if answer is None:
+            task = self._awaited_task(session.parked[seq])
+            if task is not None:
                 task.take_key(key)
             else:
-                state.waiting_keys.add(WaitingKey(session.id, seq, command.object_id, command.method, key))
+                waiting = WaitingKey(
+                    session=session.id, seq=seq, object_id=command.object_id, method=command.method, key=key
+                )
+                self._state.waiting_keys.add(waiting)
             return None
         is_declined = is_undoable and answer.outcome is Outcome.RAISED
         if answer.outcome is not REFUSED and not is_declined:
-            self._store(command, key, answer)
+            self._answers.store(command.object_id, command.method, key, answer)
         return answer
 
-    def _wait_again(
+    def _run_method(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:
+        """Run a method, and return an answer without grants, so that cancelling the call undoes nothing.
+
+        Return None if the call waits. A method that waits although it may not, or that acquires something, gets an
+        error instead: a repeat would be told of a grant that it does not have.
+        """
+        state = self._state
+        context = CallContext(self._effects, session.id, seq, command.owner, command.object_id, command)
+        held_before = set(session.holdings.get(context.owner.scope, ()))
+        self._effects.is_idempotent = True
+        result = state.methods.call(context, command)
+        self._effects.is_idempotent = False
+
+        waiter = session.parked.get(seq)
+        if waiter is not None:
+            if result is PARKED and (may_wait or self._awaited_task(waiter) is not None):
+                return None
+            if type(result) is not Answer:
+                self._cancellation.withdraw((waiter,))
+                result = _misuse_error(command.method, "began to wait", "blocking")
+
+        newly_held = session.holdings.get(context.owner.scope, {}).keys() - held_before
+        taken = [grant for grant in state.grants.pop((session.id, seq), ()) if grant.primitive in newly_held]
+        if taken and not context.may_wait:  # With ``may_wait``, a grant is only the means to undo a put.
+            self._cancellation.give_back(taken)
+            result = _misuse_error(command.method, "took something for its caller, which was given back", "takes")
+
+        answer = self._results.answer_for(session, seq, command.object_id, command.method, result)
+        if answer is None:  # The method has woken its own call.
+            answer = session.answers[seq]
+        return Answer(answer.outcome, answer.payload, output=answer.output)
+
+    def _wait_for_first_call(
         self, session: Session, seq: int, command: Call, key: CallKey, task: coroutines.CallTask
     ) -> Answer | None:
         """Let the repeat of an async call wait for the task of the first."""
-        if (refusal := _other_call(task.method, task.key.fingerprint, command.method, key)) is not None:
+        refusal = refuse_if_other_call(task.method, task.key.fingerprint, command.method, key)
+        if refusal is not None:
             return refusal
-        context = CallContext(self._calls, session.id, seq, command.owner, command.object_id, command)
+        context = CallContext(self._effects, session.id, seq, command.owner, command.object_id, command)
         context.method = command.method
         result = run(context, task.owner.park, (task,))
-        return self._finish(session, seq, command.object_id, command.method, result)
+        return self._results.answer_for(session, seq, command.object_id, command.method, result)
 
-    def _task_of(self, waiter: Waiter) -> coroutines.CallTask | None:
+    def _awaited_task(self, waiter: Waiter) -> coroutines.CallTask | None:
         """Return the task for which a parked call waits; None if it waits in something else."""
-        return waiter.note if waiter.primitive is self._calls.state.objects[waiter.object_id].tasks else None
+        return waiter.note if waiter.primitive is self._state.objects[waiter.object_id].tasks else None
 
     def _would_leave_held(self, session: Session, command: Call, flags: int) -> bool:
         """Return whether a call is a release whose caller holds a grant in the object's group.
@@ -118,8 +174,7 @@ class IdempotentCalls:
         A retried task acquires again before it repeats its release. That release is meant for the new grant, so the
         stored answer would be false. A call with a receipt names its grant, and leaves no such doubt.
         """
-        state = self._calls.state
-        group = state.objects.group(command.object_id)
+        group = self._state.objects.group(command.object_id)
         is_release = flags & MethodFlag.GIVES_BACK and not flags & MethodFlag.BY_RECEIPT
         if not is_release or group is None:
             return False
@@ -128,98 +183,8 @@ class IdempotentCalls:
             return any(holder == scope for holder, _ in group.frozen.holdings)
         return any(map(group.has, session.holdings.get(scope, ())))
 
-    def _woken(self, call: WaitingKey, answer: Answer) -> None:
-        """Answer a call that has waited with a key, without grants, so that cancelling the call undoes nothing."""
-        state = self._calls.state
-        state.grants.pop((call.session, call.seq), None)
-        self._calls.keep(state.sessions[call.session], call.seq, answer)
-        if answer.outcome is not Outcome.RAISED:
-            self._store(call, call.key, answer)
 
-    def _store(self, command: Call | WaitingKey, key: CallKey, answer: Answer) -> None:
-        """Store the key of an executed call, with the call's answer, and answer the calls that wait with that key.
-
-        A result above ``max_idempotency_bytes`` or ``max_payload_bytes`` is left out, so that it does not evict the
-        results of other keys.
-        """
-        state = self._calls.state
-        config = self._config
-        fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
-        call = command.object_id, key.text, command.method, key.fingerprint
-        used = UsedKey(*call, state.time_ns, answer.outcome, answer.payload if fits else None)
-        self._calls.use_key(used)
-        state.keys.trim_results(config.max_idempotency_bytes)
-        # These calls leave without the hook ``_gone``. Their primitive is serving its waiters, and goes on doing so.
-        for other in state.waiting_keys.find(command.object_id, key.text):
-            session = state.sessions[other.session]
-            waiter = session.parked[other.seq]
-            waiter.queue.remove(waiter)
-            self._calls.unpark(session, other.seq)
-            self._calls.keep(session, other.seq, self._answer_again(used, other, other.key))
-
-    def _answer_again(self, used: UsedKey, command: Call | WaitingKey, key: CallKey) -> Answer:
-        if (refusal := _other_call(used.method, used.fingerprint, command.method, key)) is not None:
-            return refusal
-        if used.payload is None:
-            text = (
-                f"The call of {used.method} with the idempotency key {key.text!r} was executed earlier, and is not "
-                f"executed again. But its result or exception is not kept: it exceeded max_frame_bytes, or the results "
-                f"of all keys exceeded max_idempotency_bytes ({self._config.max_idempotency_bytes}). Look at the "
-                f"object instead."
-            )
-            return refuse(ResultTooLarge(text))
-        return Answer(used.outcome, used.payload)
-
-    def read(self, session: Session, seq: int, command: Call) -> Answer:
-        """Run a ``@readonly`` method. It need not be deterministic, so the replicas do not compare its result.
-
-        But a cache or an idempotency key may keep what it has computed, so it counts as a run of the object's code.
-        """
-        methods = self._calls.state.methods
-        context = CallContext(ReadOnlyEffects(self._calls), session.id, seq, command.owner, command.object_id)
-        result = methods.call(context, command)
-        if type(result) is not Answer or result.outcome is not Outcome.REFUSED:
-            note_run(self._calls.state, command.object_id, command.method, self._calls.marker.entry)
-        return result if type(result) is Answer else methods.encode_result(command.object_id, result)
-
-    def _execute(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:
-        """Run a method, and return an answer without grants, so that cancelling the call undoes nothing.
-
-        Return None if the call waits.
-        """
-        calls = self._calls
-        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
-        held_before = set(session.holdings.get(context.owner.scope, ()))
-        calls.is_idempotent = True
-        result = calls.state.methods.call(context, command)
-        calls.is_idempotent = False
-        if result is PARKED and seq in session.parked and (may_wait or self._task_of(session.parked[seq]) is not None):
-            return None
-        if seq in session.parked and type(result) is not Answer:
-            calls.withdraw((session.parked[seq],))
-            result = _not_with_key(command.method, "began to wait", "blocking")
-        newly_held = session.holdings.get(context.owner.scope, {}).keys() - held_before
-        taken = [each for each in calls.state.grants.pop((session.id, seq), ()) if each.primitive in newly_held]
-        if taken and not context.may_wait:  # With ``may_wait``, a grant is only the means to undo a put.
-            calls.give_back(taken)
-            result = _not_with_key(command.method, "took something for its caller, which was given back", "takes")
-        answer = self._finish(session, seq, command.object_id, command.method, result) or session.answers[seq]
-        return Answer(answer.outcome, answer.payload, output=answer.output)
-
-
-def _other_call(first_method: str, first_fingerprint: bytes, method: str, key: CallKey) -> Answer | None:
-    """Return the refusal for a call that is no repeat of the first call with its key; None if it is one."""
-    if first_method == method and first_fingerprint == key.fingerprint:
-        return None
-    other = "with other arguments" if first_method == method else f"and not of {method}"
-    text = (
-        f"The idempotency key {key.text!r} was used on this object for a call of {first_method}, {other}. This "
-        f"call was not executed. Give each operation a key of its own, and repeat a call with equal arguments."
-    )
-    return refuse(IdempotencyError(text))
-
-
-def _still_held(method: str, key: CallKey) -> Answer:
+def _refuse_still_held(method: str, key: CallKey) -> Answer:
     """Return the refusal of a release whose key is used up, and whose caller still holds a grant."""
     text = (
         f"The idempotency key {key.text!r} was used by an earlier call, so this call of {method} was not executed. But "
@@ -229,10 +194,10 @@ def _still_held(method: str, key: CallKey) -> Answer:
     return refuse(IdempotencyError(text))
 
 
-def _not_with_key(method: str, what: str, decorator: str) -> Answer:
+def _misuse_error(method: str, misuse: str, decorator: str) -> Answer:
     """Return the error for an idempotent call whose method waited or acquired a grant, but lacks ``decorator``."""
     text = (
-        f"{method} {what}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
+        f"{method} {misuse}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
         f"with @concoord.{decorator}, and call it without a key."
     )
     return raised(IdempotencyError(text))

@@ -6,15 +6,24 @@ Output is not part of the replicated state. It may differ between replicas, and 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from concoord_ray.config import Config
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.printed_text import LooseOutput, Printed
 
-#: The most output of all calls in one job of the executor. Later jobs are bounded as results are, by ``Calls.crowded``.
+#: The most output of all calls in one job of the executor. Later jobs are bounded as results are (``answer_limits``).
 _JOB_BYTES = 16 << 20
 #: The encoded size of a ``Printed`` without its source and data.
 _PRINTED_BYTES = 16
+
+
+class _Part(NamedTuple):
+    """A ``Printed`` to which more can be added."""
+
+    source: str
+    is_stderr: bool
+    data: bytearray
 
 
 @dataclass(slots=True)
@@ -22,23 +31,24 @@ class _CallOutput:
     """The output of one call so far."""
 
     slot: int
-    #: The source, whether the stream is stderr, and the data of each ``Printed``.
-    parts: list[tuple[str, bool, bytearray]] = field(default_factory=list)
+    parts: list[_Part] = field(default_factory=list)
     size_bytes: int = 0
     dropped_bytes: int = 0
 
     def append(self, printed: Printed) -> int:
         """Add a write, and return by how many bytes the output has grown."""
         grown_bytes = len(printed.data)
-        if self.parts and self.parts[-1][:2] == (printed.source, printed.is_stderr):
-            self.parts[-1][2].extend(printed.data)
+        last = self.parts[-1] if self.parts else None
+        if last is not None and last.source == printed.source and last.is_stderr == printed.is_stderr:
+            last.data.extend(printed.data)
         else:
-            self.parts.append((printed.source, printed.is_stderr, bytearray(printed.data)))
+            self.parts.append(_Part(printed.source, printed.is_stderr, bytearray(printed.data)))
             grown_bytes += _PRINTED_BYTES + len(printed.source.encode())
         self.size_bytes += grown_bytes
         return grown_bytes
 
-    def encoded(self) -> bytes:
+    def encode(self) -> bytes:
+        """Return the output as an encoded list of ``Printed``, with a note if some was dropped."""
         output = [Printed(source, is_stderr, bytes(data)) for source, is_stderr, data in self.parts]
         if self.dropped_bytes:
             note = f"{self.dropped_bytes} more bytes of output were dropped, since too much was printed at once."
@@ -73,12 +83,12 @@ class OutputBuffer:
     def take(self, session: int, seq: int) -> bytes:
         """Remove and return the output of a call, for its reply. It is empty if the call has printed nothing."""
         written = self._calls.pop((session, seq), None)
-        return b"" if written is None else written.encoded()
+        return b"" if written is None else written.encode()
 
     def end_job(self) -> tuple[LooseOutput, ...]:
         """Remove and return the output that no reply has taken."""
         loose = tuple(
-            LooseOutput(written.slot, session, written.encoded()) for (session, _), written in self._calls.items()
+            LooseOutput(written.slot, session, written.encode()) for (session, _), written in self._calls.items()
         )
         self._calls = {}
         self._job_bytes = 0

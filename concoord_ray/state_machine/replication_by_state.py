@@ -42,7 +42,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.decoding import command_of
-from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.intervals import Ranges
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime.guards import GuardQueue
@@ -50,14 +50,18 @@ from concoord_ray.runtime.safe_repr import identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine import divergence_checks, snapshot
-from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.mode_changes import ModeChanges
+from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state import ReplicatedState, TargetKey
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.groups import Frozen, Group, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
+from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.replication_modes import Mode, after_copy, after_difference
+from concoord_ray.state_machine.token_counter import TokenCounter
 
 #: A copy that repairs a difference has the idempotency keys of so long a time, and the answers up to this size.
 _REPAIRED_KEYS_NS = 5_000_000_000
@@ -114,35 +118,48 @@ _decode = msgspec.msgpack.Decoder(_CopiedState).decode
 class StateCopies:
     """Makes and takes the copies of one state machine."""
 
-    def __init__(self, calls: Calls) -> None:
-        self._calls = calls
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: TableEffects,
+        outbox: Outbox,
+        marker: Marker,
+        tokens: TokenCounter,
+        parked_calls: ParkedCalls,
+        modes: ModeChanges,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._outbox = outbox
+        self._marker = marker
+        self._tokens = tokens
+        self._parked_calls = parked_calls
+        self._modes = modes
 
     def catch_up(self, plan: CopyPlan) -> None:
         """Take the copies of slots that are executed already. Of an older slot, it is too late for that."""
-        state = self._calls.state
+        state = self._state
         while plan.copies and plan.copies[0].slot < state.next_slot:
             copy = plan.copies.pop(0)
             state.last_copy = copy.checksum
             if copy.slot == state.next_slot - 1:
-                self._calls.applied.replies += self._take(copy)
+                self._outbox.applied.replies += self._take(copy)
             else:
                 for object_id in copy.objects:
                     divergence_checks.note_difference(state, object_id, copy.slot)
 
     def begin_slot(self, batch: Batch, plan: CopyPlan | None) -> None:
         """Forget the notes for the last slot's copy, look up the tokens in this one's, and count differences."""
-        calls = self._calls
-        calls.state.copied = {}
-        calls.woken = {}
-        calls.tokens = {}
+        self._state.copied = {}
+        self._parked_calls.unparked = {}
         copy = plan.copies[0] if plan is not None and plan.copies else None
-        calls.logged_tokens = copy.tokens if copy is not None and copy.slot == calls.state.next_slot else {}
+        self._tokens.begin_slot(copy.tokens if copy is not None and copy.slot == self._state.next_slot else {})
         if batch.differences:
             self._count_differences(batch)
 
     def _count_differences(self, batch: Batch) -> None:
         """Change the modes of the objects that have differed, and queue those that this slot does not repair."""
-        state = self._calls.state
+        state = self._state
         for fault in batch.differences:
             (object_id,) = fault.objects
             if object_id in state.unrepaired or state.objects.record(object_id) is None:
@@ -151,17 +168,16 @@ class StateCopies:
             if object_id not in batch.repairs:
                 state.unrepaired[object_id] = fault.size_bytes
                 state.other_states.pop(object_id, None)  # Snapshots and failovers cannot wait for its turn.
-        self._calls.applied.notes = divergence_checks.notes(state)
+        self._modes.report()
 
     def end_slot(self, batch: Batch, plan: CopyPlan, first_reply: int) -> None:
         """Take or make the copy of the slot that was just executed, and hold back the replies that depend on one.
 
         The slot's replies are those in ``Applied.replies`` from ``first_reply`` on. Raises CannotExecute.
         """
-        calls = self._calls
-        state = calls.state
-        applied = calls.applied
-        slot = calls.state.next_slot - 1
+        state = self._state
+        applied = self._outbox.applied
+        slot = self._state.next_slot - 1
         copy = plan.copies[0] if plan.copies and plan.copies[0].slot == slot else None
         if slot < plan.complete_below or copy is not None:
             for object_id in state.copied.keys() - (copy.objects if copy else ()):
@@ -170,7 +186,7 @@ class StateCopies:
         elif copied := self._with_groups([*state.copied, *batch.repairs]):
             plan.uncommitted |= copied
         if plan.uncommitted:  # Fencing tokens depend on how many an uncommitted object has drawn.
-            plan.uncommitted = self._with_groups([*plan.uncommitted, *calls.tokens])
+            plan.uncommitted = self._with_groups([*plan.uncommitted, *self._tokens.draws])
             applied.uncommitted = tuple(plan.uncommitted)
         if not (dependent := plan.uncommitted | copied):
             return
@@ -193,15 +209,15 @@ class StateCopies:
         return found.union(*(group.objects for group in self._groups(found)))
 
     def _groups(self, object_ids: Iterable[int]) -> list[Group]:
-        groups = dict.fromkeys(filter(None, map(self._calls.state.objects.group, object_ids)))
+        groups = dict.fromkeys(filter(None, map(self._state.objects.group, object_ids)))
         return [group for group in groups if group.frozen is None and group.data is None]
 
     def is_independent(self, command: Command | None, uncommitted: Collection[int]) -> bool:
         """Return whether the answer to a command is known not to depend on the ``uncommitted`` objects."""
-        objects = self._calls.state.objects
+        objects = self._state.objects
         if type(command) is not Call:
             return False
-        record = objects.record(self._calls.state.keyed_objects.target_of(command))
+        record = objects.record(self._state.keyed_objects.target_of(command))
         if record is None:
             return False
         # The objects among the arguments of a read do not join its group.
@@ -211,11 +227,10 @@ class StateCopies:
 
     def _remove_dependent(self, batch: Batch, uncommitted: set[int], first_reply: int) -> list[Reply]:
         """Remove and return those of the slot's replies that may depend on the ``uncommitted`` objects."""
-        calls = self._calls
-        free = {call for call, object_id in calls.woken.items() if object_id not in uncommitted}
+        free = {call for call, object_id in self._parked_calls.unparked.items() if object_id not in uncommitted}
         free.update((it.session, it.seq) for it in batch.entries if self.is_independent(command_of(it), uncommitted))
-        replies = calls.applied.replies[first_reply:]
-        calls.applied.replies[first_reply:] = [each for each in replies if (each.session, each.seq) in free]
+        replies = self._outbox.applied.replies[first_reply:]
+        self._outbox.applied.replies[first_reply:] = [each for each in replies if (each.session, each.seq) in free]
         return [each for each in replies if (each.session, each.seq) not in free]
 
     # Making and taking.
@@ -223,8 +238,7 @@ class StateCopies:
     @without_collections()
     def _make(self, batch: Batch, object_ids: tuple[int, ...], replies: list[Reply]) -> StateCopy:
         """Return the copy of the slot that was just executed. Raises CannotExecute."""
-        calls = self._calls
-        state = calls.state
+        state = self._state
         slot = state.next_slot - 1
         groups = self._groups(object_ids)
         references, waiting_keys = _detach(state, groups)
@@ -235,7 +249,7 @@ class StateCopies:
             return object_id, of_group.setdefault(identity(target), (len(of_group), target))[0]
 
         keys = references.replaced(key_of)
-        writer = Writer(state.objects.library, calls)
+        writer = Writer(state.objects.library, self._effects)
         parts = []
         modes: dict[int, Mode] = {}
         for group in groups:
@@ -265,14 +279,14 @@ class StateCopies:
         contradicting = state.other_replies.keys() - state.unrepaired.keys()
         _forget_differences(state, set(object_ids) - contradicting)
         self._finish(contents, object_ids, groups, references)
-        tokens = {object_id: drawn for object_id, drawn in calls.tokens.items() if object_id not in object_ids}
+        tokens = {object_id: drawn for object_id, drawn in self._tokens.draws.items() if object_id not in object_ids}
         previous = state.last_copy
         state.last_copy = hashlib.sha256(encode_message((slot, previous, object_ids, tokens)) + data).digest()[:16]
         return StateCopy(slot, previous, state.last_copy, object_ids, tokens, len(data), data)
 
     def _write(self, batch: Batch, writer: Writer, group: Group, targets: list[Any]) -> _CopiedGroup:
         """Pickle one group. Raises CannotExecute if that fails, or if the group is too large for its mode."""
-        state = self._calls.state
+        state = self._state
         try:
             part = _CopiedGroup(*_ids_of(group), *writer.write_copy(group, targets))
         except SnapshotFailed as error:
@@ -295,13 +309,12 @@ class StateCopies:
     @without_collections()
     def _take(self, copy: StateCopy) -> list[Reply]:
         """Put a copy in place of this replica's own result. Return the replies that it has."""
-        calls = self._calls
         contents = _decode(copy.data)
-        state = calls.state
+        state = self._state
         loaded = {}
-        calls.marker.slot = copy.slot
-        calls.marker.entry = AFTER_ENTRIES
-        reader = Reader(state.objects.library, calls)
+        self._marker.slot = copy.slot
+        self._marker.entry = AFTER_ENTRIES
+        reader = Reader(state.objects.library, self._effects)
         for part in contents.groups:
             for group in self._groups(part.object_ids[:1]):  # A frozen group gets its copies when it resumes.
                 loaded[group] = _load(reader, group, part, copy.slot)
@@ -333,19 +346,18 @@ class StateCopies:
         self, contents: _CopiedState, object_ids: Iterable[int], groups: Sequence[Group], references: Frozen
     ) -> None:
         """Do what making and taking a copy have in common: attach references, and record what the copy has changed."""
-        calls = self._calls
-        state = calls.state
+        state = self._state
         for part in contents.groups:
             if part.timers_from_ns:
                 _postpone_timers(references, part)
         _attach(state, groups, references, contents.waiting_keys)
-        calls.may_have_timers |= bool(references.alarms)
+        state.may_have_timers |= bool(references.alarms)
         repaired = state.unrepaired.keys() & object_ids
         for object_id in repaired:
             del state.unrepaired[object_id]
         if repaired or not contents.modes.items() <= state.modes.items():
             state.modes.update(contents.modes)
-            calls.applied.notes = divergence_checks.notes(state)
+            self._modes.report()
         mark(0, "")
 
 

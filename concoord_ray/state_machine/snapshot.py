@@ -55,7 +55,7 @@ _GAPS_IN_HEADER = 16
 _GAP_CHARACTERS = 1000
 _SIZES_IN_HEADER = 50
 #: ``FaultRecord.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
-REFUSED = "pickling"
+REFUSED_BY_PICKLE = "pickling"
 #: One fault record has at most this many groups swept, since calls wait meanwhile.
 _SWEPT_GROUPS = 1000
 _SWEPT = (
@@ -177,10 +177,10 @@ def fault_of(error: SnapshotFailed, group: Group) -> FaultRecord:
     """Return the fault of a group that pickle has refused."""
     text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
     blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
-    return FaultRecord((blamed,), REFUSED, text, kind=FaultKind.PICKLING)
+    return FaultRecord((blamed,), REFUSED_BY_PICKLE, text, kind=FaultKind.PICKLING)
 
 
-def copy_of(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
+def copy_group(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
     """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
     draft = _Draft(table, effects, ())
     draft.add(group)
@@ -188,8 +188,8 @@ def copy_of(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
     return _group(draft.stored(group), draft.data[group], draft.interfaces, library)
 
 
-def exported(groups: Sequence[Group], table: ObjectTable, effects: TableEffects) -> bytes:
-    """Return frozen groups with their code as bytes, for ``imported``."""
+def export_groups(groups: Sequence[Group], table: ObjectTable, effects: TableEffects) -> bytes:
+    """Return frozen groups with their code as bytes, for ``import_groups``."""
     draft = _Draft(table, effects, ())
     for group in groups:
         draft.add(group)
@@ -198,8 +198,8 @@ def exported(groups: Sequence[Group], table: ObjectTable, effects: TableEffects)
     return encode_message(_ExportedGroup(first, draft.interfaces, codes, data, others))
 
 
-def imported(data: bytes, first_id: int, former_id: int, name: str) -> list[Group]:
-    """Decode the result of ``exported`` to groups that are frozen and not loaded. Raises ValueError or LookupError.
+def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list[Group]:
+    """Decode the result of ``export_groups`` to frozen groups that are not loaded. Raises ValueError or LookupError.
 
     The objects get new ids, from ``first_id`` on. The one that had ``former_id`` is called ``name``. If it is a family,
     the objects for its keys belong to it again. All other objects get no name.

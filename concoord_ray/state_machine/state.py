@@ -10,18 +10,17 @@ Sessions and timers refer to things inside objects, such as waiters and held loc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Any, NamedTuple
 
 import msgspec
 
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.callers import Scope
-from concoord_ray.protocol.clocks import SKEW_NS
+from concoord_ray.protocol.clocks import SKEW_NS, TICK_NS
 from concoord_ray.protocol.commands import Batch, FaultRecord, HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
-from concoord_ray.runtime.context import Waiter
+from concoord_ray.runtime.context import Alarm, Primitive, Waiter
 from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.constructors import Constructors
@@ -41,6 +40,16 @@ from concoord_ray.state_machine.tables.sessions import EndedSessions, Session
 
 #: The id of an object, and the index of a target in the data of that object's group.
 TargetKey = tuple[int, int]
+#: The ``QuarantineCase.incident`` of an object that has no calls to replay. No incident ends at this slot.
+NO_INCIDENT = 0
+
+
+class FirstRun(NamedTuple):
+    """The first code of an object that has run in a slot."""
+
+    #: The index of the entry, or ``BEFORE_ENTRIES`` for a timer.
+    entry: int
+    method: str
 
 
 class QuarantineCase(msgspec.Struct, array_like=True):
@@ -48,8 +57,8 @@ class QuarantineCase(msgspec.Struct, array_like=True):
 
     #: The fault record, without its list of objects, which may be long.
     fault: FaultRecord
-    #: The key of the incident that has calls to replay for this object; 0 if there is none.
-    incident: int = 0
+    #: The key of the incident that has calls to replay for this object.
+    incident: int = NO_INCIDENT
     #: The number of calls to replay. A call that involves several objects is counted for only one of them.
     calls: int = 0
     #: Objects with the same component are resumed together. Objects have the same component if they are in one frozen
@@ -117,7 +126,7 @@ class _PlainState(msgspec.Struct, kw_only=True):
     horizon_ns: int | None = None
     #: For each named object that ends with its creator: the latest session of that process, and ``Create.ends_with``.
     non_detached: dict[int, tuple[int, str]] = {}
-    #: The first slot that waits for that comparison, and the end of the pause after the last one.
+    #: The first slot that waits for the comparison of ``uncompared``, and the end of the pause after the last one.
     uncompared_slot: int = 0
     paused_until_ns: int = 0
     #: The objects that are replicated by state, or have differed between replicas.
@@ -184,7 +193,7 @@ class StoredState(_PlainState, kw_only=True):
 
 
 class ReplicatedState(_PlainState, kw_only=True):
-    """The state of one ensemble at one slot."""
+    """The state of one ensemble at one slot. A state machine has one instance for its whole life."""
 
     #: ``state_machine.snapshot`` stores the objects, group by group.
     objects: ObjectTable
@@ -217,15 +226,33 @@ class ReplicatedState(_PlainState, kw_only=True):
     #: For each object id, why this process could not load that object from a snapshot. An object stays listed until a
     #: fault record has frozen it, and no entry may execute while any is listed.
     unreadable: dict[int, str]
+    #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
+    may_have_timers: bool = True
 
     # For the present slot.
-    #: The objects that need a copy, each with the index of the first entry that has run it, and that method.
-    copied: dict[int, tuple[int, str]] = {}
+    #: The objects that need a copy, by id.
+    copied: dict[int, FirstRun] = {}
+    #: The objects to look at after the slot, since they may have become as new or idle: keys that were called, and
+    #: objects whose hooks or timers have run.
+    touched: dict[int, None] = {}
 
     @property
     def inbound(self) -> InboundReferences:
         """The references from sessions and timers into groups."""
         return InboundReferences(self.sessions, self.timers, self.grants)
+
+    def overwrite_with(self, other: ReplicatedState) -> None:
+        """Take over all fields of another state. The parts of the state machine go on referring to this instance."""
+        for name in self.__struct_fields__:
+            setattr(self, name, getattr(other, name))
+
+    def delete_object(self, object_id: int) -> bool:
+        """Delete an object. Return False if there is no such object."""
+        self.keyed_objects.forget_blueprint(object_id)
+        self.guards.forget(object_id)
+        return self.objects.remove(object_id)
+
+    # Clocks and alarms.
 
     def set_clocks(self, batch: Batch) -> None:
         """Move the clocks to the stamps of a batch, and take the time that has passed off the leads."""
@@ -241,13 +268,43 @@ class ReplicatedState(_PlainState, kw_only=True):
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.group_leads_ns and left_ns < 0:
-                self.group_leads_ns = {key: ns + left_ns for key, ns in self.group_leads_ns.items() if ns > -left_ns}
+                # The time that the common lead has not used up comes off the groups' own.
+                leads_ns = self.group_leads_ns.items()
+                self.group_leads_ns = {key: lead_ns + left_ns for key, lead_ns in leads_ns if lead_ns > -left_ns}
 
-    def delete_object(self, object_id: int) -> bool:
-        """Delete an object. Return False if there is no such object."""
-        self.keyed_objects.forget_blueprint(object_id)
-        self.guards.forget(object_id)
-        return self.objects.remove(object_id)
+    def lead_ns_of(self, object_id: int) -> int:
+        """Return how far the clocks of an object's code are ahead of ``time_ns`` and ``wall_ns``."""
+        if not self.group_leads_ns:
+            return self.lead_ns
+        return self.lead_ns + self.group_leads_ns.get(self._first_of_group(object_id), 0)
+
+    def tick(self, object_id: int, by_ns: int = TICK_NS) -> None:
+        """Move on the clocks that the code of an object's group reads, around code that has no entry of its own."""
+        first_id = self._first_of_group(object_id)
+        self.group_leads_ns[first_id] = self.group_leads_ns.get(first_id, 0) + by_ns
+
+    def tick_until(self, object_id: int, lead_ns: int) -> None:
+        """Move on the clocks of an object's group until their lead is at least ``lead_ns``."""
+        self.tick(object_id, max(0, lead_ns - self.lead_ns_of(object_id)))
+
+    def _first_of_group(self, object_id: int) -> int:
+        """Return the key of an object's group in ``group_leads_ns``."""
+        group = self.objects.group(object_id)
+        return object_id if group is None else next(iter(group.objects))
+
+    def set_alarm(self, alarm: Alarm) -> None:
+        """Add an alarm to the timers."""
+        self.timers.set(alarm)
+        self.objects.note_target(alarm.primitive.object_id)
+        self.may_have_timers = True
+
+    def touch_later(self, object_id: int, delay_ns: int) -> None:
+        """Set an alarm that does nothing but add an object to ``touched``."""
+        reminder = Primitive()
+        reminder.object_id = object_id
+        self.set_alarm(Alarm(reminder, self.time_ns + max(1, delay_ns)))
+
+    # Parked calls and grants.
 
     def add_parked(self, waiter: Waiter) -> None:
         """List a waiter among the parked calls."""
@@ -264,6 +321,62 @@ class ReplicatedState(_PlainState, kw_only=True):
             self.n_parked_in.pop(waiter.object_id)
         return waiter
 
+    def parked_in(self, object_ids: Collection[int]) -> list[Waiter]:
+        """Return the waiters of the parked calls of these objects, session by session."""
+        if not any(object_id in self.n_parked_in for object_id in object_ids):
+            return []
+        parked = (waiter for session in self.sessions.values() for waiter in session.parked.values())
+        return [waiter for waiter in parked if waiter.object_id in object_ids]
+
+    def has_grants(self, session: Session) -> bool:
+        """Return whether a session holds anything, also in a frozen group."""
+        if session.holdings:
+            return True
+        for group in self.frozen_with_holders:
+            if group.objects and group.frozen is not None:
+                holders = (scope.session for scope, _ in group.frozen.holdings)
+                if session.id in holders:
+                    return True
+        return False
+
+    def revocable_grants(self) -> Iterator[RevocableGrant]:
+        """Yield the grants that a cancellation could still undo."""
+        for session in self.sessions.values():
+            for answer in session.answers.values():
+                yield from answer.grants
+        for grants in self.grants.values():
+            yield from grants
+
+    # Quarantines.
+
+    def is_frozen(self, object_id: int) -> bool:
+        """Return whether an object's group is frozen."""
+        group = self.objects.group(object_id)
+        return group is not None and group.frozen is not None
+
+    def is_suspended(self, object_id: int) -> bool:
+        """Return whether an object exists and is suspended."""
+        record = self.objects.record(object_id)
+        return record is not None and record.suspension is not None
+
+    def note_holders(self, candidates: Iterable[Group]) -> None:
+        """Update ``frozen_with_holders``: check its groups again, and add those of ``candidates`` that belong in it."""
+        self.frozen_with_holders = [
+            group
+            for group in (*self.frozen_with_holders, *candidates)
+            if group.codes and group.frozen and group.frozen.holdings  # A dissolved group has no codes.
+        ]
+
+    def frozen_holders(self) -> set[Scope]:
+        """Return the scopes that hold something in a frozen group."""
+        holders: set[Scope] = set()
+        for group in self.frozen_with_holders:
+            if group.frozen is not None:
+                holders.update(scope for scope, _ in group.frozen.holdings)
+        return holders
+
+    # Differences between replicas.
+
     def modes_in(self, group: Group) -> set[Mode]:
         """Return the modes of a group's objects. Any method in the group may call any of them."""
         return {self.modes[object_id] for object_id in self.modes.keys() & group.objects.keys()}
@@ -277,24 +390,7 @@ class ReplicatedState(_PlainState, kw_only=True):
         self.other_replies.pop(object_id, None)
         self.other_states.pop(object_id, None)
 
-    def note_holders(self, groups: Iterable[Group]) -> None:
-        """Update ``frozen_with_holders``, the list of frozen groups in which a session holds something.
-
-        The groups already in the list are checked again, and ``groups`` are the candidates to add.
-        """
-        groups = (*self.frozen_with_holders, *groups)
-        self.frozen_with_holders = [each for each in groups if each.codes and each.frozen and each.frozen.holdings]
-
-    def has_grants(self, session: Session) -> bool:
-        """Return whether a session holds anything, also in a frozen group."""
-        frozen = (group.frozen for group in self.frozen_with_holders if group.objects)
-        holders = (scope.session for each in frozen if each is not None for scope, _ in each.holdings)
-        return bool(session.holdings) or session.id in holders
-
-    def revocable(self) -> Iterator[RevocableGrant]:
-        """Yield the grants that a cancellation could still undo."""
-        answered = (each.grants for session in self.sessions.values() for each in session.answers.values())
-        return chain.from_iterable(chain(answered, self.grants.values()))
+    # Snapshots.
 
     def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
         """Return the state, without its objects, in the form that a snapshot stores.
@@ -303,12 +399,12 @@ class ReplicatedState(_PlainState, kw_only=True):
         """
         return StoredState(
             **_plain_fields(self),
-            sessions=[_stored_session(each, key_of) for each in self.sessions.values()],
+            sessions=[_store_session(session, key_of) for session in self.sessions.values()],
             ended_sessions=self.ended_sessions.stored(),
             idle_sessions=list(self.ended_sessions.idle),
             keepers=self.keepers.stored(),
             keepers_jobs=self.keepers.jobs,
-            timers=[(each.deadline_ns or 0, key_of(each)) for each in self.timers.live()],
+            timers=[(timer.deadline_ns or 0, key_of(timer)) for timer in self.timers.live()],
             grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
             keys=list(self.keys),
             waiting_keys=list(self.waiting_keys),
@@ -323,20 +419,23 @@ class ReplicatedState(_PlainState, kw_only=True):
         stubs: dict[TargetKey, Any] = {}
 
         def stub_of(key: TargetKey) -> Any:
-            return stubs.get(key) or stubs.setdefault(key, Stub(*key))
+            # A waiter is both in its session and among the timers, and must be one stub in both.
+            if key not in stubs:
+                stubs[key] = Stub(*key)
+            return stubs[key]
 
-        sessions = {each.id: _restored_session(each, stub_of) for each in stored.sessions}
+        sessions = {session.id: _restore_session(session, stub_of) for session in stored.sessions}
         timers = Deadlines()
-        ended = EndedSessions()
-        keepers = Keepers()
         for deadline_ns, key in stored.timers:
             timer = stub_of(key)
             timer.deadline_ns = deadline_ns
             timers.set(timer)
+        ended = EndedSessions()
         ended.restore(*stored.ended_sessions)
         ended.idle = dict.fromkeys(stored.idle_sessions)
+        keepers = Keepers()
         keepers.restore(*stored.keepers, stored.keepers_jobs)
-        n_parked_in = Counter(object_id for each in stored.sessions for object_id, _ in each.parked.values())
+        n_parked_in = Counter(object_id for session in stored.sessions for object_id, _ in session.parked.values())
         keyed_objects = KeyedObjects(objects)
         arguments = ArgumentDecoder(objects, keyed_objects)
         guards = GuardEvaluator(objects, keyed_objects, arguments)
@@ -363,36 +462,45 @@ class ReplicatedState(_PlainState, kw_only=True):
             unreadable={},
         )
         state.note_holders(objects.groups())
-        declared = {code_id for code_id, former in stored.by_state.items() if "*" in former.methods}
-        if declared:
-            records = (record for group in objects.groups() for record in group.objects.values())
-            state.modes = {record.info.object_id: Mode.DECLARED for record in records if record.code.id in declared}
+        if stored.by_state:
+            state.modes |= _modes_of_release_0_4(stored.by_state, objects)
         return state
+
+
+def _modes_of_release_0_4(by_state: dict[bytes, _FormerByState], objects: ObjectTable) -> dict[int, Mode]:
+    """Return the modes for the objects whose classes have ``replicate="state"``. That release's guesses are dropped."""
+    declared = {code_id for code_id, former in by_state.items() if "*" in former.methods}
+    records = (record for group in objects.groups() for record in group.objects.values())
+    return {record.info.object_id: Mode.DECLARED for record in records if record.code.id in declared}
 
 
 def _plain_fields(state: _PlainState) -> dict[str, Any]:
     return {name: getattr(state, name) for name in _PlainState.__struct_fields__}
 
 
-def _stored_session(session: Session, key_of: Callable[[Any], TargetKey]) -> _StoredSession:
+def _store_session(session: Session, key_of: Callable[[Any], TargetKey]) -> _StoredSession:
     return _StoredSession(
-        session.id,
-        session.nonce,
-        session.ttl_ns,
-        session.description,
-        session.last_slot,
-        {seq: (each.outcome, each.payload, list(map(key_of, each.grants))) for seq, each in session.answers.items()},
-        session.acknowledged.ranges(),
-        {seq: key_of(waiter) for seq, waiter in session.parked.items()},
-        list(session.ended_tasks),
-        {scope.task: list(map(key_of, held)) for scope, held in session.holdings.items()},
-        session.shows_output,
+        id=session.id,
+        nonce=session.nonce,
+        ttl_ns=session.ttl_ns,
+        description=session.description,
+        last_slot=session.last_slot,
+        answers={
+            seq: (answer.outcome, answer.payload, list(map(key_of, answer.grants)))
+            for seq, answer in session.answers.items()
+        },
+        acknowledged=session.acknowledged.ranges(),
+        parked={seq: key_of(waiter) for seq, waiter in session.parked.items()},
+        ended_tasks=list(session.ended_tasks),
+        holdings={scope.task: list(map(key_of, held)) for scope, held in session.holdings.items()},
+        shows_output=session.shows_output,
     )
 
 
-def _restored_session(stored: _StoredSession, stub_of: Callable[[TargetKey], Any]) -> Session:
+def _restore_session(stored: _StoredSession, stub_of: Callable[[TargetKey], Any]) -> Session:
     session = Session(stored.id, stored.nonce, stored.ttl_ns, stored.description)
-    session.last_slot, session.acknowledged = stored.last_slot, Intervals(stored.acknowledged)
+    session.last_slot = stored.last_slot
+    session.acknowledged = Intervals(stored.acknowledged)
     for seq, (outcome, payload, grants) in stored.answers.items():
         session.keep(seq, Answer(outcome, payload, tuple(map(stub_of, grants))))
     session.parked = {seq: stub_of(key) for seq, key in stored.parked.items()}

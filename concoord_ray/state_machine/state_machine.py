@@ -34,7 +34,7 @@ from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.clocks import TICK_NS, Clocks
+from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     AFTER_ENTRIES,
     BEFORE_ENTRIES,
@@ -83,26 +83,36 @@ from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
-from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects, Waiter
+from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects
 from concoord_ray.runtime.stack_and_memory_limits import even_stack
-from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine import divergence_checks, snapshot
-from concoord_ray.state_machine.async_calls import run_callbacks
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
-from concoord_ray.state_machine.calls import Calls, as_reply
+from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.families import Families
+from concoord_ray.state_machine.fault_records import FaultRecords
+from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
-from concoord_ray.state_machine.lifecycle import Lifecycle
-from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, unreadable_fault
-from concoord_ray.state_machine.quarantine_modes import freeze, keep_release
+from concoord_ray.state_machine.method_results import MethodResults
+from concoord_ray.state_machine.mode_changes import ModeChanges
+from concoord_ray.state_machine.object_creation import Creation
+from concoord_ray.state_machine.object_deletion import Deletion
+from concoord_ray.state_machine.object_restore import ObjectRestore
+from concoord_ray.state_machine.outbox import as_reply
+from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable
+from concoord_ray.state_machine.quarantine_modes import QuarantineModes, keep_release
+from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.reads import answer_read, uses_of_session
 from concoord_ray.state_machine.replication_by_state import StateCopies
+from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.group_data import saving
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
+from concoord_ray.state_machine.timers import Timers
+from concoord_ray.state_machine.upgrade_command import Upgrades
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
@@ -127,85 +137,114 @@ class StateMachine:
         config: Config | None = None,
         *,
         on_user_code: Callable[[CallContext], None] = lambda _: None,
+        marker: Marker = MARKER,
     ) -> None:
         """Create a state machine with an empty state.
 
-        ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's.
+        ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's. ``marker``
+        is told which slot and entry are being executed.
         """
         self._config = config = config or Config()
-        self.calls = calls = Calls(ensemble, config, on_user_code)
-        calls.callback_runner = run_callbacks
-        self._quarantines = quarantines = Quarantines(calls, self._temporary)
-        self._lifecycle = lifecycle = Lifecycle(calls, quarantines, config)
-        self._families = Families(calls, quarantines, lifecycle)
-        self._idle_keys = IdleKeys(calls, lifecycle, config)
-        self._idempotent_calls = IdempotentCalls(calls, config, self._finish)
-        self.copies = StateCopies(calls)
-        #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is over its limit.
-        self._few_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
+        self._marker = marker
         #: The sessions whose calls are refused in this slot.
         self._crowded: tuple[int, ...] = ()
         #: The last slot that this process has executed whose batch had the leader's time.
         self._stamped_slot = -1
-        self._handlers: dict[type, _CommandHandler] = {
+
+        self.effects = effects = LogEffects(ensemble, config, on_user_code, marker)
+        self.state: ReplicatedState = effects.state
+        state = self.state
+        self.outbox = outbox = effects.outbox
+        self._callbacks = effects.callbacks
+        notes = effects.notes
+        parked = effects.parked_calls
+        answers = effects.idempotent_answers
+
+        self._timers = timers = Timers(state, effects, notes)
+        self._cancellation = cancellation = Cancellation(state, effects, outbox, parked)
+        self._sessions = SessionLifecycle(state, effects, outbox, cancellation, config)
+        self._results = MethodResults(state, effects, notes, cancellation)
+        self._guarded_calls = GuardedCalls(state, effects, outbox, parked, self._results, self._sessions)
+        self._idempotent_calls = IdempotentCalls(state, effects, answers, self._results, cancellation, config)
+
+        self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
+        self._quarantines = quarantines = Quarantines(state, outbox, self.quarantine_modes)
+        self._faults = FaultRecords(state, effects, quarantines, timers)
+        resumption = Resumption(state, effects, outbox, notes, quarantines, self.quarantine_modes, self._new_temporary)
+
+        modes = ModeChanges(state, outbox)
+        self.copies = StateCopies(state, effects, outbox, marker, effects.tokens, parked, modes)
+        self.deletion = deletion = Deletion(state, effects, outbox, cancellation, timers, quarantines, modes, config)
+        creation = Creation(state, effects, notes, cancellation, timers, deletion, modes, config)
+        upgrades = Upgrades(state, effects, notes, resumption, deletion, modes)
+        self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes, modes)
+        self._families = Families(state, effects, notes, creation, self._faults)
+        self._idle_keys = IdleKeys(state, effects, deletion, config)
+
+        self._handlers = self._make_handlers(creation, upgrades, resumption)
+
+    def _make_handlers(
+        self, creation: Creation, upgrades: Upgrades, resumption: Resumption
+    ) -> dict[type, _CommandHandler]:
+        """Return the handler of each type of command that a session can send."""
+        handlers: dict[type, _CommandHandler] = {
             **dict.fromkeys(get_args(Command), _refuse_other),
             Call: self._call,
-            Cancel: lambda session, _seq, command: value(int(calls.cancel(session, command))),
-            EndWait: lambda session, _seq, command: calls.end_wait(session, command.seq),
-            Create: lifecycle.create,
-            Construct: lifecycle.construct,
-            LinkShards: lambda _session, _seq, command: lifecycle.link_shards(command),
-            Upgrade: lambda _session, _seq, command: lifecycle.upgrade(command),
-            Delete: lambda _session, _seq, command: lifecycle.delete(command),
-            Ended: lambda _session, _seq, command: lifecycle.ended(command),
-            Reinstate: lambda _session, _seq, command: lifecycle.reinstate(command),
-            Resume: lambda _session, _seq, command: quarantines.resume(command.object_id),
-            DiscardCalls: lambda _session, _seq, command: value(quarantines.discard_calls(command.object_id)),
-            SetLease: self._set_lease,
+            Cancel: lambda session, _seq, command: value(int(self._cancellation.cancel(session, command))),
+            EndWait: lambda session, _seq, command: self._timers.time_out_early(session, command.seq),
+            Create: creation.create,
+            Construct: creation.construct_again,
+            LinkShards: lambda _session, _seq, command: creation.link_shards(command),
+            Upgrade: lambda _session, _seq, command: upgrades.upgrade(command),
+            Delete: lambda _session, _seq, command: self.deletion.delete(command),
+            Ended: lambda _session, _seq, command: self.deletion.end_jobs(command),
+            Reinstate: lambda _session, _seq, command: self._object_restore.reinstate(command),
+            Resume: lambda _session, _seq, command: resumption.resume(command.object_id),
+            DiscardCalls: lambda _session, _seq, command: value(self._quarantines.discard_calls(command.object_id)),
+            SetLease: lambda session, _seq, command: self._sessions.set_lease(session, command),
             EndTask: self._end_task,
             CloseSession: self._close_session,
             EndSession: self._end_other_session,
             Resize: self._resize,
             Flush: self._flush,
         }
-        self._handlers |= {kind: partial(execute_audited, calls, self._handlers[kind]) for kind in AUDITED_COMMANDS}
-
-    @property
-    def state(self) -> ReplicatedState:
-        """The replicated state. ``restore`` replaces it by another."""
-        return self.calls.state
+        for kind in AUDITED_COMMANDS:
+            handlers[kind] = partial(execute_audited, self.effects, handlers[kind])
+        return handlers
 
     @property
     def next_slot(self) -> int:
         """The slot to execute next."""
-        return self.calls.state.next_slot
+        return self.state.next_slot
 
     @property
     def objects(self) -> ObjectTable:
         """The replicated objects."""
-        return self.calls.state.objects
+        return self.state.objects
 
     @property
     def quarantined(self) -> tuple[Quarantine, ...]:
         """The quarantined objects."""
-        return self._quarantines.listed()
+        return self._quarantines.describe_all()
 
     def usage(self) -> Usage:
         """Return how near the state is to its limits. This looks at every session."""
         state = self.state
         config = self._config
-        sessions = self.state.sessions.values()
-        kept_bytes = state.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes  # It has its own limit.
+        # The answers of all sessions together have a limit of their own, and are scaled to that of one session.
+        kept_bytes = [state.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes]
+        kept_bytes += [session.kept_bytes for session in state.sessions.values()]
         used = {
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
             "max_parked_calls": state.n_parked,
             "max_guard_conditions": state.guards.most_conditions(),
-            "max_unacknowledged_bytes": max([kept_bytes, *(each.kept_bytes for each in sessions)]),
-            "max_sessions": len(sessions),
+            "max_unacknowledged_bytes": max(kept_bytes),
+            "max_sessions": len(state.sessions),
         }
+        shares = {setting: count / getattr(config, setting) for setting, count in used.items()}
         keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
-        return Usage({name: count / getattr(config, name) for name, count in used.items()}, min(keys_until_ns, NEVER))
+        return Usage(shares, min(keys_until_ns, NEVER))
 
     # Slots.
 
@@ -223,40 +262,22 @@ class StateMachine:
 
         Raises CannotExecute. After any exception the state is undefined.
         """
-        calls = self.calls
-        state = calls.state
-        marker = calls.marker
-        if slot != state.next_slot:
-            raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
-        if batch.rules_version != RULES_VERSION:
-            raise Diverged(f"slot {slot} was written by another release of concoord_ray, which alone can execute it.")
-        marker.slot = slot
-        marker.entry = BEFORE_ENTRIES
-        marker.session = 0
-        calls.draws = {}
-        self._crowded = batch.crowded
-        first_reply = len(calls.applied.replies)
-        if state.modes or state.copied or batch.differences or (plan is not None and plan.copies):
-            self.copies.begin_slot(batch, plan)
-        self._read_header(slot, batch)
+        state = self.state
+        marker = self._marker
+        first_reply = len(self.outbox.applied.replies)
+        self._begin_slot(slot, batch, plan)
         recursion_limit = even_stack()
         try:
             if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
-                self._apply_with_fault_records(batch, [each for each in fault_records if each.slot == slot])
+                self._apply_with_fault_records(batch, fault_records)
             else:
-                if calls.may_have_timers and calls.fire_timers():
+                if state.may_have_timers and self._timers.fire_due():
                     self._run_ready(None)
                 for marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
                     state.lead_ns += TICK_NS
-            if touched := calls.touched:
-                marker.entry = AFTER_ENTRIES
-                calls.touched = {}
-                self._lifecycle.drop_as_new(touched)
-                self._idle_keys.end_slot(touched, batch.applied_below)
-                if calls.ready:  # The tasks of a deleted object clean up.
-                    self._run_ready(None)
-                calls.touched.clear()
+            if state.touched:
+                self._drop_unused_keys(batch)
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
@@ -265,17 +286,29 @@ class StateMachine:
             state.stop_sign = batch.stop_sign
         state.next_slot = slot + 1
         for logged in batch.digests:
-            divergence_checks.check(state, logged, calls.applied)
-        samples_all = not state.next_slot % self._config.digest_interval_slots
+            divergence_checks.check(state, logged, self.outbox.applied)
+        samples_all = state.next_slot % self._config.digest_interval_slots == 0
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
         if plan is not None and (state.copied or plan.copies or plan.uncommitted or batch.repairs):
             marker.entry = AFTER_ENTRIES
             self.copies.end_slot(batch, plan, first_reply)
 
-    def _read_header(self, slot: int, batch: Batch) -> None:
-        """Take over the leader's fencing token, entropy and clocks."""
-        state = self.calls.state
+    def _begin_slot(self, slot: int, batch: Batch, plan: CopyPlan | None) -> None:
+        """Check that a slot may be executed, and take over the leader's fencing token, entropy and clocks."""
+        state = self.state
+        if slot != state.next_slot:
+            raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
+        if batch.rules_version != RULES_VERSION:
+            raise Diverged(f"slot {slot} was written by another release of concoord_ray, which alone can execute it.")
+        marker = self._marker
+        marker.slot = slot
+        marker.entry = BEFORE_ENTRIES
+        marker.session = 0
+        self.effects.seeds.counts = {}
+        self._crowded = batch.crowded
+        if state.modes or state.copied or batch.differences or (plan is not None and plan.copies):
+            self.copies.begin_slot(batch, plan)
         if batch.last_token > state.last_token:
             # A new generation, or a fault record has skipped calls that drew tokens.
             state.last_token = batch.last_token
@@ -285,12 +318,75 @@ class StateMachine:
             self._stamped_slot = slot
             state.set_clocks(batch)
 
+    def _apply_with_fault_records(self, batch: Batch, known_records: Sequence[FaultRecord]) -> None:
+        """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
+        state = self.state
+        faults = self._faults
+        in_slot = [fault for fault in known_records if fault.slot == state.next_slot]
+        by_entry: dict[int, list[FaultRecord]] = {}
+        for fault in in_slot:
+            by_entry.setdefault(fault.entry, []).append(fault)
+
+        faults.begin_slot(batch, in_slot)
+        if any(fault.answered_below == state.next_slot > 0 for fault in state.quarantines.pending):
+            # The calls that were skipped up to here may have been answered with fencing tokens, which must not be
+            # issued again (Rule R19).
+            state.last_token += _TOKENS_IN_LOG
+        faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
+        if state.unreadable:
+            raise cannot_execute_unreadable(state)
+        if self._timers.fire_due() or in_slot:  # A suspension withdraws calls, which may make guards true.
+            self._run_ready(None)
+
+        for index, entry in enumerate(batch.entries):
+            self._marker.entry = index
+            if index in by_entry:
+                faults.enforce(by_entry[index], entry)
+                self._run_ready(None)
+            self._apply_entry(entry)
+            state.lead_ns += TICK_NS
+            faults.end_entry()
+
+        self._marker.entry = AFTER_ENTRIES
+        faults.enforce(by_entry.get(AFTER_ENTRIES, ()), None)
+        applied = self.outbox.applied
+        if batch.fault_records:
+            applied.is_late |= faults.end_slot(batch.fault_records)
+            applied.fault_records += batch.fault_records
+        if in_slot or batch.fault_records:
+            self._run_ready(None)
+            applied.quarantined = self.quarantined
+
+    def _drop_unused_keys(self, batch: Batch) -> None:
+        """After a slot's entries, delete the objects of keys that are as new or idle."""
+        state = self.state
+        self._marker.entry = AFTER_ENTRIES
+        touched = state.touched
+        state.touched = {}  # The deletions run hooks, which add to it.
+        self.deletion.drop_as_new(touched)
+        self._idle_keys.end_slot(touched, batch.applied_below)
+        if self._callbacks.ready:  # The tasks of a deleted object clean up.
+            self._run_ready(None)
+        state.touched.clear()  # No snapshot has it, so it must be empty between slots.
+
+    def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
+        """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
+        state = self.state
+        self._marker.entry = AFTER_ENTRIES
+        state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
+        with saving(self.effects):
+            divergence_checks.digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
+        if samples_all:
+            state.other_replies = {
+                object_id: fault for object_id, fault in state.other_replies.items() if state.objects.info(object_id)
+            }
+
     def take_applied(self) -> Applied:
-        """Return the results of the slots applied since the last call."""
-        calls = self.calls
-        state = calls.state
-        applied = calls.applied
-        calls.applied = Applied()
+        """Return the results of the slots applied since the last call, and what the replica must know of the state."""
+        state = self.state
+        outbox = self.outbox
+        applied = outbox.applied
+        outbox.applied = Applied()
         applied.next_slot = state.next_slot
         applied.time_ns = state.time_ns
         applied.waiters = state.n_parked
@@ -299,264 +395,192 @@ class StateMachine:
         applied.compare_at_ns = state.compare_at_ns
         applied.uncompared_slot = state.uncompared_slot
         applied.last_copy = state.last_copy
-        if calls.output.is_used:
-            applied.output = calls.output.end_job()
+        if outbox.output.is_used:
+            applied.output = outbox.output.end_job()
         if state.other_states:
             applied.differences = divergence_checks.differences(state)
         if state.unrepaired:
             applied.unrepaired = tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
-        if calls.may_have_timers:
+        if state.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
-            applied.is_alarm_next, applied.horizon_ns = state.timers.is_alarm_next(), state.timers.horizon_ns()
-            calls.may_have_timers = applied.next_deadline_ns is not None
+            applied.is_alarm_next = state.timers.is_alarm_next()
+            applied.horizon_ns = state.timers.horizon_ns()
+            state.may_have_timers = applied.next_deadline_ns is not None
         if state.size is not None:
             applied.size = state.size
             applied.resized_slot = state.resized_slot
-        if state.kept_bytes >= self._few_bytes:
-            applied.crowded = calls.crowded()
+        if state.kept_bytes >= outbox.limits.uncrowded_bytes:
+            applied.crowded = outbox.limits.find_crowded()
         return applied
 
-    def _apply_with_fault_records(self, batch: Batch, fault_records: list[FaultRecord]) -> None:
-        """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
-        state = self.state
-        quarantines = self._quarantines
-        applied = self.calls.applied
-        quarantines.begin_slot(batch, fault_records)
-        if any(each.answered_below == state.next_slot > 0 for each in state.quarantines.pending):
-            # Skipped calls may have drawn fencing tokens, which must not be issued again (Rule R19).
-            state.last_token += _TOKENS_IN_LOG
-        quarantines.enforce([each for each in fault_records if each.entry == BEFORE_ENTRIES], None)
-        if state.unreadable:
-            raise unreadable_fault(state)
-        if self.calls.fire_timers() or fault_records:  # A suspension withdraws calls, which may make guards true.
-            self._run_ready(None)
-        for index, entry in enumerate(batch.entries):
-            self.calls.marker.entry = index
-            if at_entry := [each for each in fault_records if each.entry == index]:
-                quarantines.enforce(at_entry, entry)
-                self._run_ready(None)
-            self._apply_entry(entry)
-            state.lead_ns += TICK_NS
-            quarantines.end_entry()
-        self.calls.marker.entry = AFTER_ENTRIES
-        quarantines.enforce([each for each in fault_records if each.entry == AFTER_ENTRIES], None)
-        if batch.fault_records:
-            applied.is_late |= quarantines.end_slot(batch.fault_records)
-            applied.fault_records += batch.fault_records
-        if fault_records or batch.fault_records:
-            self._run_ready(None)
-            applied.quarantined = self.quarantined
-
-    def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
-        """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
-        state = self.state
-        self.calls.marker.entry = AFTER_ENTRIES
-        state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
-        with saving(self.calls):
-            divergence_checks.digest_states(state, batch, self.calls.applied, samples_all=samples_all)
-        if samples_all:
-            state.other_replies = {each: it for each, it in state.other_replies.items() if state.objects.info(each)}
+    # Entries.
 
     def _apply_entry(self, entry: Entry) -> None:
-        """Execute the command of an entry, unless its session shows that it was executed before (Rule R2)."""
-        calls = self.calls
-        state = calls.state
+        """Execute the command of an entry, unless its session shows that it was executed before.
+
+        A client sends a command again whenever it is in doubt, so the log may have it many times (Rule R2).
+        """
+        state = self.state
         session = state.sessions.get(entry.session)
-        calls.marker.session = entry.session
+        self._marker.session = entry.session
         if session is not None:
             session.last_slot = state.next_slot
-            if entry.acks and calls.acknowledge(session, entry.acks):
-                self._run_ready(None)
+            if entry.acks:
+                state.kept_bytes -= session.acknowledge(entry.acks)
+                if session.parked and self._cancellation.withdraw_given_up(session, entry.acks):
+                    self._run_ready(None)
             if entry.seq in session.answers or entry.seq in session.parked:
-                reply = session.reply(entry.seq)
-                if reply is not None:
-                    calls.applied.replies.append(reply)
+                self.outbox.reply_again(session, entry.seq)
                 return
-            # An earlier call was refused as ``Busy``, or lost with its slot at a change of leader (Rule R8).
+            # An earlier call of the same caller was refused as ``Busy``, or lost with its slot at a change of leader.
+            # This one must not overtake it (Rule R8).
             if entry.after and not session.has_executed(entry.after):
-                calls.reply_once(entry, _OUT_OF_ORDER)
+                self.outbox.reply_once(entry, _OUT_OF_ORDER)
                 return
+        decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
         try:
-            command = (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
+            command = decode(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
-            refusal = refuse(ProtocolViolation(f"The command cannot be decoded: {error}"))
-            if session is not None and entry.seq:
-                calls.keep(session, entry.seq, refusal)
-            else:
-                calls.reply_once(entry, refusal)
+            self._refuse_undecodable(session, entry, error)
             return
         if session is None:
             self._apply_without_session(entry, command)
-        elif entry.seq < 1:
-            text = f"A session numbers its commands from 1; this one has the number {entry.seq}."
-            calls.reply_once(entry, refuse(ProtocolViolation(text)))
-        # Nothing depends on the reply to an ``Acknowledge``, so that reply counts as acknowledged at once.
-        elif type(command) is Acknowledge:
-            state.kept_bytes -= session.acknowledge(((entry.seq, entry.seq),))
-            calls.reply_once(entry, value(None))
-        elif entry.seq in session.acknowledged:
-            text = f"Call {entry.seq} was sent again after its reply had been acknowledged."
-            calls.reply_once(entry, refuse(OutcomeUnknown(text)))
+        elif entry.seq < 1 or type(command) is Acknowledge or entry.seq in session.acknowledged:
+            self.outbox.reply_once(entry, self._answer_without_executing(session, entry, command))
         else:
             self._execute(session, entry, command)
 
+    def _refuse_undecodable(self, session: Session | None, entry: Entry, error: Exception) -> None:
+        refusal = refuse(ProtocolViolation(f"The command cannot be decoded: {error}"))
+        if session is not None and entry.seq:
+            self.outbox.reply_and_keep(session, entry.seq, refusal)
+        else:
+            self.outbox.reply_once(entry, refusal)
+
+    def _answer_without_executing(self, session: Session, entry: Entry, command: Command) -> Answer:
+        """Return the answer to an entry with an invalid seq, to an ``Acknowledge``, or to a retry that is too late."""
+        if entry.seq < 1:
+            text = f"A session numbers its commands from 1; this one has the number {entry.seq}."
+            return refuse(ProtocolViolation(text))
+        if type(command) is Acknowledge:
+            # Nothing depends on the reply to an ``Acknowledge``, so that reply counts as acknowledged at once.
+            self.state.kept_bytes -= session.acknowledge(((entry.seq, entry.seq),))
+            return value(None)
+        return refuse(OutcomeUnknown(f"Call {entry.seq} was sent again after its reply had been acknowledged."))
+
     def _apply_without_session(self, entry: Entry, command: Command) -> None:
-        """Execute a command that needs no session. Refuse any other, since its session has ended (Rule R1)."""
-        calls = self.calls
-        if type(command) is OpenSession and entry.session == 0:
-            calls.open_session(entry, command)
-        elif type(command) is ExpireSession and entry.session == 0:
-            calls.expire_session(entry, command)
+        """Execute a command that needs no session, and refuse any other.
+
+        The session of any other has ended, and with it the record of whether the command was executed (Rule R1).
+        """
+        needs_no_session = entry.session == 0
+        if needs_no_session and type(command) is OpenSession:
+            self.outbox.reply_once(entry, self._sessions.open_session(entry, command))
+        elif needs_no_session and type(command) is ExpireSession:
+            self._sessions.expire_session(command)
+            if entry.seq:  # Else nobody waits for a reply.
+                self.outbox.reply_once(entry, value(None))
             if command.seen_slot == NO_SLOT_AFTER:  # Otherwise the process may be alive, and use its objects again.
-                self._lifecycle.process_ended(command.session)
+                self.deletion.end_process(command.session)
             self._run_ready(None)
-        elif type(command) is Keep and entry.session == 0:
-            self._lifecycle.keep(command)
+        elif needs_no_session and type(command) is Keep:
+            self.deletion.update_handles(command)
             if entry.seq:
-                calls.reply_once(entry, value(None))
+                self.outbox.reply_once(entry, value(None))
             self._run_ready(None)
         else:
             ended = self.state.ended_sessions
-            calls.reply_once(entry, refuse(ended.error(entry.session, entry.seq), was_idle=entry.session in ended.idle))
+            refusal = refuse(ended.error(entry.session, entry.seq), was_idle=entry.session in ended.idle)
+            self.outbox.reply_once(entry, refusal)
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> None:
         """Execute a command that is seen for the first time, and then the guarded calls that it has made ready."""
-        calls = self.calls
-        state = calls.state
+        state = self.state
         answer = None
         if getattr(command, "family_keys", None):
-            command, answer = self._families.provide(session, entry.seq, command)
-            if calls.ready:  # A constructor has started a task.
+            command, answer = self._families.provide_objects(session, entry.seq, command)
+            if self._callbacks.ready:  # A constructor has started a task.
                 self._run_ready(None)
         if answer is None and state.quarantines.pending:
-            answer = self._quarantines.intercept(entry, command)
+            answer = self._faults.intercept(entry, command)
         if answer is None:
             answer = self._handlers[type(command)](session, entry.seq, command)
         if answer is not None:
             if entry.may_defer and type(command) is Call and _is_overloaded(answer):
-                calls.reply_once(entry, _DEFERRED)  # A retry under a new seq would come after its caller's later calls.
+                # The client repeats the call under the same seq. Under a new one it would follow the caller's later
+                # calls.
+                self.outbox.reply_once(entry, _DEFERRED)
             elif session.id in state.sessions:
-                calls.keep(session, entry.seq, answer)
+                self.outbox.reply_and_keep(session, entry.seq, answer)
             else:  # The command has ended its own session.
-                calls.reply_once(entry, answer)
+                self.outbox.reply_once(entry, answer)
         if session.ended_tasks and type(command) is Call:
-            calls.after_method(session, entry.seq, Owner(session.id, command.owner).scope)
-        if calls.ready or state.guards.has_waiting():
+            self._sessions.release_if_task_ended(session, entry.seq, Owner(session.id, command.owner).scope)
+        if self._callbacks.ready or state.guards.has_waiting():
             self._run_ready(command.object_id if type(command) is Call else None)
 
-    # Calls of methods.
-
-    def _call(self, session: Session, seq: int, command: Call) -> Answer | None:
-        calls = self.calls
-        if session.id in self._crowded and not calls.state.objects.gives_back(command):
-            return calls.refusal()
-        if command.key is not None:
-            return self._idempotent_calls.call(session, seq, command, command.key)
-        may_be_read = command.family_keys or command.was_read
-        if may_be_read and calls.state.objects.is_readonly(command.object_id, command.method):
-            # It creates or keeps an object, or fills a cache.
-            return self._idempotent_calls.read(session, seq, command)
-        if calls.state.quarantines.cases and keep_release(calls, session.id, seq, command):
-            return value(None)
-        context = CallContext(calls, session.id, seq, command.owner, command.object_id, command)
-        return self._finish(session, seq, command.object_id, command.method, calls.state.methods.call(context, command))
-
-    def _run_ready(self, object_id: int | None) -> None:
+    def _run_ready(self, changed_id: int | None) -> None:
         """Run the event loop's callbacks, and the waiting ``@when`` calls, until nothing is ready.
 
-        ``object_id`` is the object that has changed, or None if any may have.
+        ``changed_id`` is the object that has changed, or None if any may have.
         """
         while True:
-            if self.calls.ready:
-                run_callbacks(self.calls)
-            self._run_guarded(object_id)
-            if not self.calls.ready:
+            if self._callbacks.ready:
+                self._callbacks.run_ready()
+            self._guarded_calls.run_ready(changed_id)
+            if not self._callbacks.ready:
                 return
 
-    def _run_guarded(self, object_id: int | None) -> None:
-        """Run waiting ``@when`` calls until none has a guard that holds (Rule R18)."""
-        state = self.calls.state
-        affected = dict.fromkeys(state.guards.may_be_ready(object_id))
-        while affected:
-            first = next(iter(affected))
-            ran = state.methods.run_ready(first, self._wake)
-            if ran is None:
-                del affected[first]
-                continue
-            waiter, method, result = ran
-            self.calls.tick(waiter.object_id)
-            session = state.sessions[waiter.session]
-            answer = self._finish(session, waiter.seq, waiter.object_id, method, result)
-            if answer is not None:
-                self.calls.keep(session, waiter.seq, answer)
-            if session.ended_tasks:
-                self.calls.after_method(session, waiter.seq, waiter.owner.scope)
-            affected.update(dict.fromkeys(state.guards.may_be_ready(first)))
+    # The handlers that no other part has.
 
-    def _wake(self, waiter: Waiter) -> CallContext:
-        calls = self.calls
-        calls.unpark(calls.state.sessions[waiter.session], waiter.seq)
-        calls.tick(waiter.object_id)
-        return CallContext(calls, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id, waiter.owner)
-
-    def _finish(self, session: Session, seq: int, object_id: int, method: str, result: Any) -> Answer | None:
-        """Return the answer to a call whose method has run, or None if the call is parked or answered already."""
-        state = self.calls.state
-        if seq in session.answers:
-            state.grants.pop((session.id, seq), None)
-            return None  # The call parked, and its own method then woke it, which stored the answer.
-        if result is PARKED:
-            self.calls.note_reply(object_id, method, None)
-            if seq in session.parked:
-                return None
-            return raised(RuntimeError(f"{method} returned PARKED, but nothing was parked by this call"))
-        if seq in session.parked:
-            self.calls.note_reply(object_id, method, None)
-            self.calls.withdraw((session.parked[seq],))
-            if type(result) is not Answer:
-                text = f"{method} must return what the blocking operation returned, since its caller has to wait"
-                return raised(RuntimeError(text))
-        # Not isinstance: that would run code of the result's class, which may be a user's.
-        answer = result if type(result) is Answer else state.methods.encode_result(object_id, result)
-        if answer is result:
-            self.calls.note_error(object_id, method, answer)
-        self.calls.note_reply(object_id, method, answer, result)
-        return answer
-
-    # Commands about sessions and about the ensemble.
-
-    def _set_lease(self, session: Session, _seq: int, command: SetLease) -> Answer:
-        session.ttl_ns = command.ttl_ns
-        self.calls.applied.opened.append((session.id, session.ttl_ns))
-        return value(None)
+    def _call(self, session: Session, seq: int, command: Call) -> Answer | None:
+        """Call a method. Return None if the call waits, or is answered already."""
+        state = self.state
+        # A release is never refused, or a crowded session would keep others from its locks.
+        if session.id in self._crowded and not state.objects.gives_back(command):
+            return self.outbox.limits.refuse_crowded()
+        if command.key is not None:
+            return self._idempotent_calls.call(session, seq, command, command.key)
+        # A read comes through the log if it has to create or keep the object of a key, or to fill a cache.
+        may_be_read = command.family_keys or command.was_read
+        if may_be_read and state.objects.is_readonly(command.object_id, command.method):
+            return self._results.read_in_log(session, seq, command)
+        if state.quarantines.cases and keep_release(state, session.id, seq, command):
+            return value(None)
+        context = CallContext(self.effects, session.id, seq, command.owner, command.object_id, command)
+        result = state.methods.call(context, command)
+        return self._results.answer_for(session, seq, command.object_id, command.method, result)
 
     def _end_task(self, session: Session, _seq: int, command: EndTask) -> Answer:
-        self.calls.end_task(session, command.task)
+        self._sessions.end_task(session, command.task)
         return value(None)
 
     def _close_session(self, session: Session, _seq: int, _command: CloseSession) -> Answer:
-        self.calls.end_session(session)
-        self._lifecycle.process_ended(session.id)
+        self._sessions.end_session(session)
+        self.deletion.end_process(session.id)
         return value(None)
 
     def _end_other_session(self, _session: Session, _seq: int, command: EndSession) -> Answer:
-        found = run(self.calls.own_context(), uses_of_session, (self.state, command.session, command.limit))
-        if type(found) is Answer:
-            return found
-        self.calls.end_session(self.state.sessions[command.session])
-        return value(found)
+        """End a session for an operator, and answer with a report of what it held and waited for."""
+        report = run(self.effects.own_context(), uses_of_session, (self.state, command.session, command.limit))
+        if type(report) is Answer:  # There is no such session, or making the report has raised.
+            return report
+        self._sessions.end_session(self.state.sessions[command.session])
+        return value(report)
 
     def _flush(self, _session: Session, _seq: int, _command: Flush) -> Answer:
-        slot = self.calls.applied.flushed_slot = self.next_slot + 1
-        return value(slot)
+        """Ask the replica to archive all slots up to this one, and answer with the number of the next."""
+        self.outbox.applied.flushed_slot = self.next_slot + 1
+        return value(self.next_slot + 1)
 
     def _resize(self, _session: Session, _seq: int, command: Resize) -> Answer:
+        """Record how many members are wanted. The replicas learn of it from ``Applied.size``."""
         state = self.state
-        size = state.size or Size(self._config.acceptors, self._config.replicas)
+        present = state.size or Size(self._config.acceptors, self._config.replicas)
         size = Size(
-            size.acceptors if command.acceptors is None else command.acceptors,
-            size.replicas if command.replicas is None else command.replicas,
+            acceptors=present.acceptors if command.acceptors is None else command.acceptors,
+            replicas=present.replicas if command.replicas is None else command.replicas,
         )
         if min(size) < 1:
             text = f"{size.acceptors} acceptors and {size.replicas} replicas: an ensemble needs one of each."
@@ -573,11 +597,12 @@ class StateMachine:
         That happens if the read asks for the time, and no slot from ``since_slot`` on has set the time yet. It also
         happens while objects are ``unreadable``: the next slot leads to a fault record about them.
         """
-        state = self.calls.state
+        state = self.state
         if state.unreadable:
             return None
+        decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
         try:
-            command = (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
+            command = decode(entry.command)
         except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
             return as_reply(entry, refuse(ProtocolViolation(f"The read cannot be decoded: {error}")))
         if type(command) is Call and command.family_keys:
@@ -586,30 +611,23 @@ class StateMachine:
             command = replace(command, object_id=state.keyed_objects.target_of(command))
         effects: ReadOnlyEffects
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
-            effects = ReadEffects(self.calls, is_in_log=False)
+            effects = ReadEffects(self.effects, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
             try:
                 result = state.methods.call(context, command)
-            except MissingCode as error:
+            except MissingCode as error:  # Only this replica runs a read, so its caller may be told.
                 result = raised(ModuleNotFoundError(str(error)))
             if effects.needs_log:  # The client then sends it through the log.
                 result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
         else:
-            effects = ReadOnlyEffects(self.calls, is_in_log=False)
-            context = CallContext(effects, entry.session, entry.seq, "", 0)
+            effects = ReadOnlyEffects(self.effects, is_in_log=False)
+            context = CallContext(effects, entry.session, entry.seq, caller="", object_id=0)
             result = run(context, answer_read, (state, command))
         reply = None
         if not effects.saw_time or self._stamped_slot >= since_slot:
             answer = result if type(result) is Answer else state.methods.encode_result(context.object_id, result)
             reply = as_reply(entry, answer)
-        return self._with_output(reply) if self.calls.output.is_used else reply
-
-    def _with_output(self, reply: Reply | None) -> Reply | None:
-        """Add a read's output to its reply. A read that is put off or refused runs again, so its output is dropped."""
-        if reply is not None and reply.outcome is not REFUSED:
-            reply = replace(reply, output=self.calls.output.take(reply.session, reply.seq))
-        self.calls.output.end_job()
-        return reply
+        return self.outbox.add_output_of_read(reply) if self.outbox.output.is_used else reply
 
     # Snapshots.
 
@@ -618,12 +636,12 @@ class StateMachine:
 
         A group that cannot be pickled, or that a fault in ``omit`` blames, has a gap in the snapshot.
         """
-        return snapshot.write(self.state, self.calls, extra, omit)
+        return snapshot.write(self.state, self.effects, extra, omit)
 
     def snapshot(self, extra: bytes = b"") -> ChunkedBytes:
         """Return the bytes of a snapshot. Raises SnapshotFailed if a group that is not frozen cannot be pickled."""
         data, faults = self.save(extra)
-        if faults and faults[0].kind is not FaultKind.CACHE:
+        if faults and faults[0].kind is not FaultKind.CACHE:  # That kind comes last, and leaves no gap.
             raise SnapshotFailed(str(faults[0]), faults[0].objects[0])
         return data
 
@@ -637,20 +655,18 @@ class StateMachine:
         ``take_applied`` then reports the snapshot's sessions as opened, and those that existed only here as ended.
         Raises SnapshotUnusable; the state is then unchanged.
         """
-        calls = self.calls
-        before = self.state
-        state = snapshot.read(data, before.ensemble, calls)
-        calls.state = state
-        calls.may_have_timers = True
-        calls.touched = {}
-        calls.ready = []
+        state = self.state
+        former_sessions = state.sessions
+        state.overwrite_with(snapshot.read(data, state.ensemble, self.effects))
+        self._callbacks.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
-            snapshot.load(state, calls, skip)
-        calls.applied.quarantined = self.quarantined
-        calls.applied.digests = [each.digests for each in state.unchecked.values()]
-        calls.applied.notes = divergence_checks.notes(state)
-        calls.applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
-        calls.applied.ended.extend(session for session in before.sessions if session not in state.sessions)
+            snapshot.load(state, self.effects, skip)
+        applied = self.outbox.applied
+        applied.quarantined = self.quarantined
+        applied.digests = [own.digests for own in state.unchecked.values()]
+        applied.notes = divergence_checks.notes(state)
+        applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
+        applied.ended.extend(session_id for session_id in former_sessions if session_id not in state.sessions)
 
     def moved_to(self, ensemble: str, generation: int = 0) -> bytes:
         """Rewrite this state for a start of ``ensemble``, without stop-sign and size, and return a snapshot of it.
@@ -667,9 +683,8 @@ class StateMachine:
             gap = zlib.crc32(ensemble.encode()) % (LOST_TOKENS // 2)
             state.objects.next_id = max(state.objects.next_id, token_floor(generation)) + gap
             state.last_token += LOST_TOKENS
-            state.kept_until_ns = dict(
-                [*state.kept_until_ns.items(), (state.ensemble, state.wall_ns)][-_RECOVERIES_KEPT:]
-            )
+            recoveries = [*state.kept_until_ns.items(), (state.ensemble, state.wall_ns)]
+            state.kept_until_ns = dict(recoveries[-_RECOVERIES_KEPT:])
         state.keys.move(state.ensemble, ensemble)
         state.ensemble = ensemble
         state.stop_sign = b""
@@ -678,29 +693,15 @@ class StateMachine:
         return bytes(self.snapshot())
 
     def reinstatement(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:
-        """Return the command that adds a copy of an object, and of its group, to the state of ``ensemble``.
+        """Return the command that copies an object into ``ensemble``, as ``ObjectRestore.export`` describes."""
+        return self._object_restore.export(info, name, ensemble)
 
-        The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
-        A family is copied with the objects for its keys.
-        """
-        groups = {
-            record.group: record.info.object_id for record in self.state.keyed_objects.with_members(info.object_id)
-        }
-        for object_id in groups.values():
-            freeze(self.calls, object_id, value(None))
-        calls = self.calls
-        clocks = None if ensemble == self.state.ensemble else Clocks(calls.time_ns, calls.expiry_time_ns)
-        exported = snapshot.exported(list(groups), self.objects, calls)
-        members = {object_id for group in groups for object_id in group.objects}
-        modes = {object_id: int(mode) for object_id, mode in self.state.modes.items() if object_id in members}
-        return Reinstate(name, info.object_id, exported, clocks, modes=modes)
-
-    def _temporary(self, data: bytes, skip: Collection[int]) -> StateMachine:
-        """Return a second state machine, restored from a snapshot, in which ``Quarantines`` replays an incident."""
-        temporary = StateMachine(header(data).ensemble, self._config, on_user_code=self.calls.on_user_code)
+    def _new_temporary(self, data: bytes, skip: Collection[int]) -> StateMachine:
+        """Return a second state machine, restored from a snapshot, in which ``Resumption`` replays an incident."""
         # The temporary machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed
         # on the entry that the real state machine is executing.
-        temporary.calls.marker = Marker()
+        on_user_code = self.effects.on_user_code
+        temporary = StateMachine(header(data).ensemble, self._config, on_user_code=on_user_code, marker=Marker())
         temporary.restore(data, skip)
         return temporary
 

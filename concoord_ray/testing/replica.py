@@ -85,7 +85,7 @@ class InProcessReplica:
     def acknowledge(self) -> None:
         """Acknowledge the items that were taken from queues. A real client does so once some time has passed."""
         with self._lock:
-            has_items = any(each.primitive._GETS_ITEMS_BACK for each in self.machine.state.revocable())
+            has_items = any(each.primitive._GETS_ITEMS_BACK for each in self.machine.state.revocable_grants())
         if has_items:
             self.client.on_loop(self.client.tracker.acknowledge_taken, self.client.tracker.perform)
             self.settle()

@@ -17,8 +17,6 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import CallKey, Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.runtime.methods import readonly, takes, when
 from concoord_ray.runtime.timer import call_later
-from concoord_ray.state_machine.calls import Calls
-from concoord_ray.state_machine.quarantine_modes import freeze, suspend, thaw
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import value
 from tests.coroutines.restored import RebornLog
@@ -307,15 +305,15 @@ def test_a_read_cannot_wait(client: Client, gate: int) -> None:
 def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: bool) -> None:
     def on_both(act: Any) -> None:
         for machine in client.log.machines:
-            act(machine.calls)
-            machine.calls.run_callbacks()
+            act(machine)
+            machine.effects.run_callbacks()
             machine.take_applied()
 
-    def begin(calls: Calls) -> None:
+    def begin(machine: StateMachine) -> None:
         if is_frozen:
-            freeze(calls, gate, value(None))
+            machine.quarantine_modes.freeze(gate, value(None))
         else:
-            suspend(calls, calls.state.objects[gate], value(None), runs_releases=True)
+            machine.quarantine_modes.suspend(machine.objects[gate], value(None), runs_releases=True)
 
     client.park(gate, "enter", "a")
     client.call(gate, "start", "fail")
@@ -323,7 +321,7 @@ def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: 
     client.log.pass_time(5)
     assert client.log.applied.timer_errors == 0
     assert client.log.machines[0].objects[gate].instance.notes == ["came a"]
-    on_both(lambda calls: thaw(calls, gate))
+    on_both(lambda machine: machine.quarantine_modes.thaw(gate))
     client.log.pass_time(0.01)
     assert client.log.applied.timer_errors == 1
     assert client.call(gate, "state")[0] == ["came a", "cancelled a"]

@@ -19,7 +19,7 @@ from concoord_ray.pickling.state import without_collections
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
 from concoord_ray.state_machine import async_calls
-from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from tests.coroutines.programs import N_METHODS, program
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import calling, error, result
@@ -134,7 +134,8 @@ def outcome_of(reply: Reply) -> Any:
 def test_our_loop_does_what_asyncio_does(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(async_calls, "_STEPS_PER_TURN", 1)  # Each round of the loop is a slot of its own.
     monkeypatch.setattr(async_calls, "_PAUSE_NS", 1)
-    monkeypatch.setattr(Calls, "report_error", lambda *_: None)  # The texts differ, since snapshots keep no tracebacks.
+    # The texts differ, since snapshots keep no tracebacks.
+    monkeypatch.setattr(ExecutionNotes, "report_background_error", lambda *_: None)
     path = tmp_path / f"generated{seed}.py"
     path.write_text(program(seed))
     spec: Any = importlib.util.spec_from_file_location(path.stem, path)

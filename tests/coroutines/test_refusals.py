@@ -17,7 +17,7 @@ import concoord_ray as concoord
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.pickling.state import size_of
 from concoord_ray.protocol.commands import FaultKind
-from concoord_ray.state_machine import calls
+from concoord_ray.state_machine import effects
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, Log, calling, error, result
 
@@ -115,7 +115,7 @@ def test_a_variable_that_is_left_over_does_no_harm(client: Client) -> None:
 @pytest.mark.parametrize("size", [10, 10_000])
 def test_arrays_are_kept_and_one_pickler_tries_them(client: Client, size: int) -> None:
     keeper = client.create(Keeper)
-    with mock.patch.object(calls, "size_of", wraps=size_of) as tried:
+    with mock.patch.object(effects, "size_of", wraps=size_of) as tried:
         client.park(keeper, "keeps_arrays", size)
     assert tried.call_count == len(client.log.machines)
     assert result(client.log.pass_time(1)[0]) == 50 * size

@@ -356,7 +356,7 @@ def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None
     cell = client.create(objects.AtomicReference, make_opaque(Fickle()))
     client.call(cell, "compare_and_set", 1, 2)
     assert are_distinct(compared, *client.call(cell, "get").pages)
-    log.machines[0].calls.on_user_code = seeded.append
+    log.machines[0].effects.on_user_code = seeded.append
     client.call(plain, "set", "plain", 2)
     client.call(plain, "set", "pickled", 1j)
     assert seeded == []

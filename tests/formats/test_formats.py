@@ -20,7 +20,6 @@ from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
-from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from tests.formats import app
@@ -42,7 +41,7 @@ def each_of(paths: list[Path]) -> pytest.MarkDecorator:
 def restore(executor: StateMachine, data: bytes) -> None:
     executor.restore(data)
     for object_id in list(executor.state.unreadable):
-        quarantine_modes.freeze(executor.calls, object_id, FROZEN)
+        executor.quarantine_modes.freeze(object_id, FROZEN)
 
 
 def resumed(path: Path) -> tuple[Client, dict[str | None, int]]:

@@ -360,7 +360,7 @@ def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -
 def test_no_method_changes_a_primitive_in_a_read(name: str) -> None:
     """A user's ``@readonly`` method may call any of them, and runs on one replica alone."""
     log, executor = RandomLog(FAMILIES[name], f"{name}/reads"), StateMachine("here")
-    effects = ReadOnlyEffects(executor.calls, is_in_log=False)
+    effects = ReadOnlyEffects(executor.effects, is_in_log=False)
     for slot, batch in enumerate(log.batches[:50]):
         executor.apply(slot, batch)
         if slot % 7 != 1:

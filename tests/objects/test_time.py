@@ -83,7 +83,7 @@ def test_a_failed_constructor_leaves_no_timers() -> None:
 
 
 def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.calls._MAX_TIMER_GROWTH", 3)
+    monkeypatch.setattr("concoord_ray.state_machine.timers._MAX_TIMER_GROWTH", 3)
     story = Story(Rabbits)
     story.passes(1)
     with pytest.raises(concoord.Overloaded, match="grown in number"):

@@ -18,7 +18,7 @@ from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.roles.member_directory import ArchiveReport
-from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
@@ -113,8 +113,8 @@ def _keeps_the_highest_wall_time(original: Any, self: StateMachine, *arguments: 
     self.state.wall_ns = max(self.state.wall_ns, highest_ns)
 
 
-@mutant(Calls, "expiry_time_ns", Kind.CLOCKS, "ItemsExpireOnTime", seeds=20)
-def _expires_by_wall_time(self: Calls) -> Any:
+@mutant(LogEffects, "expiry_time_ns", Kind.CLOCKS, "ItemsExpireOnTime", seeds=20)
+def _expires_by_wall_time(self: LogEffects) -> Any:
     """Items expire by wall time."""
     return self.wall_ns
 

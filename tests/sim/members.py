@@ -49,7 +49,7 @@ from concoord_ray.roles.peer_sender import PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.snapshot import Written
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -354,24 +354,24 @@ class WatchedMachine(StateMachine):
         return tuple(self.state.sessions)
 
     def apply_batch(self, slot: int, batch: Any, fault_records: Any = (), plan: Any = None) -> None:
-        before = len(self.calls.applied.replies)
+        before = len(self.outbox.applied.replies)
         super().apply_batch(slot, batch, fault_records, plan)
         if not self.is_watched:
             return
         now = self.state
         state = (now.time_ns, now.wall_ns, now.last_token, now.next_session, len(now.sessions))
-        for session in self.calls.applied.ended:
+        for session in self.outbox.applied.ended:
             self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
         self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
         for logged in batch.digests:
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
-        self._watch.counts["copies made"] += self.calls.applied.copy is not None
+        self._watch.counts["copies made"] += self.outbox.applied.copy is not None
         self._watch.counts["repairs"] += len(batch.repairs)
-        if (now.other_states or self.calls.applied.rest_differs_at) and not self._watch.is_flaky:
+        if (now.other_states or self.outbox.applied.rest_differs_at) and not self._watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {now.other_states or 'the rest'}")
         self._watch.modes.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)
-        self._watch.executed(self._me, slot, encode_message(batch), self.calls.applied.replies[before:], state)
+        self._watch.executed(self._me, slot, encode_message(batch), self.outbox.applied.replies[before:], state)
 
     def save(self, *arguments: Any, **more: Any) -> Written:
         from_s, until_s = Process.current.unsaved_s
@@ -395,7 +395,7 @@ class WatchedMachine(StateMachine):
         self._watch.counts["deferred"] += is_deferred and self._me.index == 0
 
 
-class WatchedCalls(Calls):
+class WatchedEffects(LogEffects):
     """Reports what the state machine grants."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -430,7 +430,7 @@ WATCHED: dict[Any, Any] = {
     TempSnapshots: WatchedTempSnapshots,
     Replica: WatchedReplica,
     StateMachine: WatchedMachine,
-    Calls: WatchedCalls,
+    LogEffects: WatchedEffects,
     ExecutorProcess: SimulatedExecutor,
     real_fault_of: _fault_of,
 }

@@ -24,17 +24,23 @@ from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.state_machine import calls, divergence_checks, quarantine, replication_by_state
-from concoord_ray.state_machine.calls import Calls
+from concoord_ray.state_machine import divergence_checks, execution_notes, fault_records, replication_by_state
+from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
+from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.replication_by_state import StateCopies
+from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import replication_modes
 from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import EndedSessions
+from concoord_ray.state_machine.timers import Timers
+from concoord_ray.state_machine.token_counter import TokenCounter
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,
@@ -47,6 +53,7 @@ from concoord_ray.threadingobject import (
     DWorkQueue,
 )
 from tests.sim.mutants import mutant
+from tests.sim.process import Process
 from tests.sim.scenario import Kind
 
 # Sessions and calls.
@@ -69,20 +76,20 @@ def _runs_again(original: Any, self: Any, entry: Any) -> None:
 
 
 @mutant(
-    Calls,
-    "fire_timers",
+    Timers,
+    "fire_due",
     Kind.FULL,
     "GrantsOnlyToWaiters ExactlyOnce",
     seeds=100,
-    also=(Calls, "waits", lambda self, waiter: True),
+    also=(ParkedCalls, "is_parked", lambda self, waiter: True),
 )
 def _leaves_timed_out_in_queue(self: Any) -> bool:
     """A waiter that timed out stays in the queue, and is granted later."""
-    while (waiter := self.state.timers.pop_due(self.time_ns)) is not None:
-        with entered(self.own_context()):
+    while (waiter := self._state.timers.pop_due(self._state.time_ns)) is not None:
+        with entered(self._effects.own_context()):
             result = waiter.primitive._timed_out(waiter)
             if result is not PARKED:
-                self.answer(waiter, result)
+                self._effects.answer(waiter, result)
     return True
 
 
@@ -96,7 +103,7 @@ def _keeps_its_lock(self: DLock, grant: Any) -> None:
     """A cancelled acquire keeps its lock."""
 
 
-@mutant(Calls, "end_session", Kind.THREADING, "GrantsOnlyToWaiters ExactlyOnce KeyError", seeds=20)
+@mutant(SessionLifecycle, "end_session", Kind.THREADING, "GrantsOnlyToWaiters ExactlyOnce KeyError", seeds=20)
 def _ends_without_withdrawing(original: Any, self: Any, session: Any) -> None:
     """The waiters of an ended session stay in their queues."""
     session.parked.clear()
@@ -108,7 +115,7 @@ def _outlives_its_session(self: DLock, scope: Any) -> None:
     """The locks of an ended session stay held."""
 
 
-@mutant(Calls, "cancel", Kind.FULL, "MutualExclusion Linearizable NothingIsLeftHeld", seeds=100)
+@mutant(Cancellation, "cancel", Kind.FULL, "MutualExclusion Linearizable NothingIsLeftHeld", seeds=100)
 def _takes_back_what_was_answered(original: Any, self: Any, session: Any, command: Any) -> Any:
     """A timeout takes back a grant that was already answered."""
     return original(self, session, msgspec.structs.replace(command, timed_out=False))
@@ -128,17 +135,17 @@ def _keeps_routes(original: Any, self: Any, now_s: float) -> None:
     self._routes.by_call.update(routes)
 
 
-@mutant(Calls, "next_token", Kind.FULL, "SameExecution ExactlyOnce", seeds=5)
+@mutant(TokenCounter, "next_token", Kind.FULL, "SameExecution ExactlyOnce", seeds=5)
 def _own_token(self: Any) -> int:
     """Replicas give different fencing tokens."""
-    self.state.last_token += 1 + self.member.index
-    return int(self.state.last_token)
+    self._state.last_token += 1 + Process.current.member.index
+    return int(self._state.last_token)
 
 
-@mutant(Calls, "next_token", Kind.FULL, "MutualExclusion Linearizable", seeds=10)
+@mutant(TokenCounter, "next_token", Kind.FULL, "MutualExclusion Linearizable", seeds=10)
 def _same_token(self: Any) -> int:
     """A fencing token is given twice."""
-    self.state.last_token = 7
+    self._state.last_token = 7
     return 7
 
 
@@ -227,8 +234,8 @@ def _grants_without_counting(original: Any, self: DSemaphore, *request: Any) -> 
     self._value += 1
 
 
-@mutant(Calls, "end_task", Kind.THREADING, "MutualExclusion Liveness NothingIsLeftHeld", seeds=20)
-def _outlives_its_task(self: Calls, session: Any, task: Any) -> None:
+@mutant(SessionLifecycle, "end_task", Kind.THREADING, "MutualExclusion Liveness NothingIsLeftHeld", seeds=20)
+def _outlives_its_task(self: SessionLifecycle, session: Any, task: Any) -> None:
     """An ended Ray task keeps its locks."""
 
 
@@ -243,10 +250,10 @@ def _ignores_the_guard(self: GuardEvaluator, record: Any, call: Any, given: Any)
     return True
 
 
-@mutant(StateMachine, "_wake", Kind.THREADING, "Liveness KeyError ExactlyOnce Linearizable", seeds=50)
-def _stays_in_the_queue(self: StateMachine, waiter: Any) -> Any:
+@mutant(GuardedCalls, "_wake", Kind.THREADING, "Liveness KeyError ExactlyOnce Linearizable", seeds=50)
+def _stays_in_the_queue(self: Any, waiter: Any) -> Any:
     """A guarded call stays in the wait queue after it has run."""
-    return self.calls.own_context()
+    return self._effects.own_context()
 
 
 # Several locks, keys, latches and guards.
@@ -279,7 +286,7 @@ def _is_dropped_while_held(self: DLock, new: Any) -> Any:
 @mutant(IdleKeys, "may_read", Kind.IDLE, "KeysEndOnlyWhenIdle", seeds=10)
 def _reads_without_keeping(self: IdleKeys, key: Any) -> Any:
     """A read does not keep the object of its key."""
-    return self._calls.state.keyed_objects.find(key) is not None
+    return self._state.keyed_objects.find(key) is not None
 
 
 @mutant(DLock, "_next_waiter", Kind.LOCKS, "NoLostWakeups Liveness", seeds=150)
@@ -372,13 +379,13 @@ def _finds_by_id(self: Any, delivery: Any) -> Any:
 # Quarantines.
 
 
-@mutant(quarantine, "_costs_group", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=30, weekly=False)
+@mutant(fault_records, "_freezes_group", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=30, weekly=False)
 def _blames_the_group(_: Any) -> bool:
     """A crash quarantines the whole group."""
     return True
 
 
-@mutant(Calls, "report_error", Kind.BUGS, "OnlyTheBugIsQuarantined Liveness", seeds=10)
+@mutant(ExecutionNotes, "report_background_error", Kind.BUGS, "OnlyTheBugIsQuarantined Liveness", seeds=10)
 def _stop_at_timer(*_: Any) -> None:
     """An exception in a timer counts as a crash."""
     raise CannotExecute(MARKER.position().fault("raised"))
@@ -411,7 +418,7 @@ def _skips_answered_calls(original: Any, self: QuarantineProposer, fault: Any) -
 # Comparisons of replicas.
 
 
-@mutant(calls, "note_run", Kind.FULL, "ComparedInTime", seeds=8)
+@mutant(execution_notes, "note_run", Kind.FULL, "ComparedInTime", seeds=8)
 def _overlooks_calls(*_: Any) -> None:
     """Replicas compare an object only after many slots."""
 
@@ -466,8 +473,14 @@ def _saves_uncommitted(self: Supervisor) -> bool:
     return False
 
 
-@mutant(Calls, "_note_draw", Kind.STATE, "CheckpointsAgree Linearizable MutualExclusion NothingIsLeftHeld", seeds=100)
-def _shifts_tokens(self: Calls) -> None:
+@mutant(
+    TokenCounter,
+    "_align_with_leader",
+    Kind.STATE,
+    "CheckpointsAgree Linearizable MutualExclusion NothingIsLeftHeld",
+    seeds=100,
+)
+def _shifts_tokens(self: TokenCounter) -> None:
     """The tokens of other objects depend on how many a copied group has drawn on this replica."""
 
 

@@ -13,7 +13,6 @@ import concoord_ray as concoord
 from concoord_ray.objects import Counter, values
 from concoord_ray.protocol.commands import Delete, EndSession, Resume
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.state_machine.quarantine_modes import suspend
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from tests.state_machine.log import Log, result
@@ -25,7 +24,7 @@ def lines(concoord_local: Any, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     take_applied = StateMachine.take_applied
 
     def take(machine: StateMachine) -> Applied:
-        found.extend(text for _, _, text in machine.calls.applied.audited)
+        found.extend(text for _, _, text in machine.outbox.applied.audited)
         return take_applied(machine)
 
     monkeypatch.setattr(StateMachine, "take_applied", take)
@@ -97,7 +96,7 @@ def test_a_restore_a_resume_and_the_end_of_a_session_are_one_line_each() -> None
     copy = StateMachine("here")
     copy.restore(log.machines[0].snapshot())
     for machine in log.machines:
-        suspend(machine.calls, machine.objects[counter], refuse(concoord.Quarantined()), runs_releases=True)
+        machine.quarantine_modes.suspend(machine.objects[counter], refuse(concoord.Quarantined()), runs_releases=True)
     restore = copy.reinstatement(copy.objects[counter].info, "b", "here")
     for command in (restore, Resume(2), Resume(1), Delete(1, is_trial=True), EndSession(other.session, 1)):
         result(client.ask(command))

@@ -44,7 +44,6 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.family_keys import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.reports import decode_uses
-from concoord_ray.state_machine.quarantine_modes import freeze
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from concoord_ray.state_machine.tables.object_listings import list_page
@@ -296,7 +295,7 @@ def test_long_names_and_keys_are_refused_but_those_that_exist_stay(monkeypatch: 
         return client.ask(replace(calling(locks, method), family_keys=((locks, f"'{'k' * length}'"),)))
 
     with monkeypatch.context() as patched:
-        patched.setattr("concoord_ray.state_machine.lifecycle.LONGEST_NAME", 10**6)
+        patched.setattr("concoord_ray.state_machine.object_creation.LONGEST_NAME", 10**6)
         client = RestoredLog().open()
         locks, old = family(client, Lock), client.create(Worker, name="n" * 20_000)
         assert result(locking(100_000)) is result(locking(4096)) is True
@@ -348,7 +347,7 @@ def test_idle_keys_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None
 def test_what_only_an_idle_key_has_referred_to_goes_with_it(log: JudgedLog, client: Client, other: Client) -> None:
     maps, lock = family(client, Map, idle_ttl_s=8), result(other.ask(creation(Lock))).object_id
     ask(client, maps, 1, "set", "lock", Handle(lock))
-    assert list(map(log.machines[0].calls.has_idle_ttl, (id_of(log, "all[1]"), lock, 99))) == [True, False, False]
+    assert list(map(log.machines[0].effects.has_idle_ttl, (id_of(log, "all[1]"), lock, 99))) == [True, False, False]
     other.ask(CloseSession())
     assert [len(idle(log, seconds)) for seconds in (9, 1)] == [2, 0]
     ask(client, maps, 1, "set", 1, 1)
@@ -613,7 +612,7 @@ def test_a_family_from_another_python_works_after_an_upgrade(log: JudgedLog, cli
     log.machines[0].restore(moving.snapshot())
     assert len(log.machines[0].state.unreadable) == 2
     for object_id in list(log.machines[0].state.unreadable):
-        freeze(log.machines[0].calls, object_id, refuse(concoord.StorageError("frozen")))
+        log.machines[0].quarantine_modes.freeze(object_id, refuse(concoord.StorageError("frozen")))
     log.machines[0].take_applied()
     client.upgrade(workers, Local)
     assert [ask(client, workers, key, "add") for key in (1, 2)] == [2, 1]

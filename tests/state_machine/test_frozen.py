@@ -23,7 +23,6 @@ from concoord_ray.protocol.commands import (
     FaultRecord,
 )
 from concoord_ray.protocol.snapshots import split_header
-from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import group_data
 from concoord_ray.state_machine.tables.answers import refuse
@@ -42,7 +41,7 @@ class FreezingLog(RestoredLog):
         second.take_applied()
         assert tuple(second.state.unreadable) == first.objects.ids_in_group(object_id)
         for machine in self.machines:
-            quarantine_modes.freeze(machine.calls, object_id, ANSWER)
+            machine.quarantine_modes.freeze(object_id, ANSWER)
         assert second.state.unreadable == {}
         return self.decide()
 
@@ -50,7 +49,7 @@ class FreezingLog(RestoredLog):
         self.machines[1].restore(self.machines[1].snapshot())
         self.machines[1].take_applied()
         for machine in self.machines:
-            quarantine_modes.thaw(machine.calls, object_id)
+            machine.quarantine_modes.thaw(object_id)
         return self.decide()
 
 
@@ -126,9 +125,9 @@ def test_a_group_whose_library_is_missing_waits_for_it(log: FreezingLog, client:
         machine.restore(data)
         machine.take_applied()
         assert "a_users_module.Thing" in machine.state.unreadable[table]
-        quarantine_modes.freeze(machine.calls, table, ANSWER)
+        machine.quarantine_modes.freeze(table, ANSWER)
         with pytest.raises(MissingCode):
-            quarantine_modes.thaw(machine.calls, table)
+            machine.quarantine_modes.thaw(table)
     assert client.call(counter, "increment") == 5
     assert client.ask(calling(table, "size")).payload == ANSWER.payload
     thing = load(source, folder="/site-packages").Thing
@@ -196,11 +195,11 @@ def test_an_upgrade_continues_without_a_value_that_cannot_be_pickled(load: Load,
     second.restore(data)
     assert list(second.state.unreadable) == bad
     for machine, each in itertools.product(log.machines, bad):
-        quarantine_modes.freeze(machine.calls, each, ANSWER)
+        machine.quarantine_modes.freeze(each, ANSWER)
     second.restore(second.snapshot())
     second.take_applied()
     with pytest.raises(StorageError, match=r"incomplete.*because of Bad, object"):
-        quarantine_modes.thaw(second.calls, bad[0])
+        second.quarantine_modes.thaw(bad[0])
     client.upgrade(bad[0], load(FIXED).Bad)
     log.restore()
     assert (client.call(bad[0], "show"), client.call(counter, "increment")) == (([1, 2], None), 5)
@@ -259,16 +258,16 @@ def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(
         calling(account, "meet", Handle(table)),
     )
     temporary.apply_batch(temporary.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
-    quarantine_modes.freeze(temporary.calls, account, ANSWER)
+    temporary.quarantine_modes.freeze(account, ANSWER)
     for machine in log.machines:
         assert machine.state.constructors.reserve(create) == account
-        quarantine_modes.freeze(machine.calls, account, ANSWER)
+        machine.quarantine_modes.freeze(account, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
-            quarantine_modes.adopt(machine.calls, temporary.calls, account)
-        quarantine_modes.freeze(machine.calls, table, ANSWER)
+            machine.quarantine_modes.adopt(temporary.effects, account)
+        machine.quarantine_modes.freeze(table, ANSWER)
     log.restore()
     for machine in log.machines:
-        quarantine_modes.adopt(machine.calls, temporary.calls, account)
+        machine.quarantine_modes.adopt(temporary.effects, account)
     log.thaw(table)
     assert client.call(account, "add") == 2
     other.park(account, "acquire")

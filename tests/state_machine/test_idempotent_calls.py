@@ -25,7 +25,6 @@ from concoord_ray.protocol.commands import (
     Resume,
 )
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine import quarantine_modes
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse, value
 from tests.state_machine.log import Client, Log, calling, error, refused, result
@@ -312,11 +311,11 @@ def test_a_quarantined_object_answers_known_keys_and_uses_up_no_new_one(log: Log
     till = client.create(Till)
     client.ask(keyed("a", till, "ring"))
     for machine in log.machines:
-        quarantine_modes.freeze(machine.calls, till, refuse(Quarantined("frozen")))
+        machine.quarantine_modes.freeze(till, refuse(Quarantined("frozen")))
     assert result(client.ask(keyed("a", till, "ring"))) == 1
     assert refused(client.ask(keyed("b", till, "ring"))) == "Quarantined"
     for machine in log.machines:
-        quarantine_modes.thaw(machine.calls, till)
+        machine.quarantine_modes.thaw(till)
     assert result(client.ask(keyed("b", till, "ring"))) == 2
 
 

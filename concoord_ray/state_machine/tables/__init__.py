@@ -18,7 +18,7 @@ starts from the bytes. Golden files are in ``tests/formats``.
 A family is a named object with the code of its class, whose instance keeps only the constructor's arguments
 (``family_records``). A handle ``users[17]`` refers to the family's id and the key, never to an object's id. Its call
 lists the keys that it needs, and ``state_machine.families`` creates the missing objects just before the call. A read
-that finds none is sent again through the log. After each slot, ``state_machine.lifecycle`` asks the objects that were
-touched whether they are as new. One that is counts as an object without a handle: it is deleted at once if it is alone
-in its group, and otherwise when nothing refers to it.
+that finds none is sent again through the log. After each slot, ``state_machine.object_deletion`` asks the objects that
+were touched whether they are as new. One that is counts as an object without a handle: it is deleted at once if it is
+alone in its group, and otherwise when nothing refers to it.
 """

@@ -58,7 +58,7 @@ def test_a_copy_that_refers_into_a_large_table_sees_its_changes(load: Load) -> N
     """
     client = Log().open()
     shop, machine = client.create(load(source).Shop), client.log.machines[0]
-    group, tables = machine.objects[shop].group, (machine.objects.library, machine.calls)
+    group, tables = machine.objects[shop].group, (machine.objects.library, machine.effects)
     for method in ("pick", "turn"):
         client.call(shop, method)
         written = Writer(*tables).write_copy(group, [])

@@ -1,0 +1,298 @@
+"""Implement ``Effects``: all that a method, a hook or a timer can ask of the state machine while it runs in the log.
+
+``runtime.context.Effects`` documents each method.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from concoord_ray import coroutines
+from concoord_ray.config import Config
+from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
+from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.commands import CallKey, FaultKind
+from concoord_ray.protocol.execution_marker import Marker, mark
+from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.printed_text import Printed
+from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current
+from concoord_ray.runtime.safe_repr import memo_keeping
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+from concoord_ray.runtime.waiting import Raised, Shared
+from concoord_ray.state_machine.async_calls import CallbackRunner
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers
+from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.parked_calls import ParkedCalls
+from concoord_ray.state_machine.random_seeds import RandomSeeds
+from concoord_ray.state_machine.state import ReplicatedState, StoredState
+from concoord_ray.state_machine.tables.answers import RevocableGrant, raised
+from concoord_ray.state_machine.tables.groups import Group
+from concoord_ray.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.token_counter import TokenCounter
+
+#: How much of a cached result is pickled, to find out whether a snapshot can hold it.
+_TRIED_BYTES = 1 << 16
+
+
+class LogEffects:
+    """The ``TableEffects`` of code that every replica runs.
+
+    It creates the state and the parts that serve such code. The state machine cannot pass them in, because the object
+    table and the event loop need the effects themselves.
+    """
+
+    is_in_log = True
+
+    def __init__(
+        self, ensemble: str, config: Config, on_user_code: Callable[[CallContext], None], marker: Marker
+    ) -> None:
+        self.on_user_code = on_user_code
+        self.is_idempotent = False
+        self._marker = marker
+
+        self.state = state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))
+        self.outbox = Outbox(state, config)
+        self.notes = ExecutionNotes(state, self.outbox, marker)
+        self.parked_calls = ParkedCalls(state, self.outbox, config)
+        self.idempotent_answers = IdempotentAnswers(state, self.outbox, self.parked_calls, config)
+        self.callbacks = CallbackRunner(state, self, self.notes)
+        self.tokens = TokenCounter(state)
+        self.seeds = RandomSeeds(state, marker)
+
+        # One part implements each of these methods alone.
+        self.parked = self.parked_calls.park
+        self.waits = self.parked_calls.is_parked
+        self.schedule = self.callbacks.schedule
+        self.run_callbacks = self.callbacks.run_ready
+        self.next_token = self.tokens.next_token
+        self.new_ids = self.tokens.new_ids
+        self.random = self.seeds.new_generator
+        self.seed = self.seeds.seed_for
+        self.lead_ns = state.lead_ns_of
+
+    def own_context(self) -> CallContext:
+        """Return a context for code that the ensemble runs on its own behalf, such as a timer."""
+        return CallContext(self, session=0, seq=0, caller="", object_id=0)
+
+    # Time.
+
+    @property
+    def time_ns(self) -> int:
+        """Ensemble time."""
+        return self.state.time_ns
+
+    @property
+    def wall_ns(self) -> int:
+        """The Unix time."""
+        return self.state.wall_ns
+
+    @property
+    def expiry_time_ns(self) -> int:
+        """The clock by which the items of a ``Map`` expire."""
+        return self.state.time_ns + self.state.expiry_offset_ns
+
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
+        """Set an alarm. It rings in a later slot, however short the delay."""
+        alarm = Alarm(primitive, self.state.time_ns + max(1, int(seconds * 1e9)))
+        self.state.set_alarm(alarm)
+        return alarm
+
+    def turn_off(self, alarm: Alarm) -> None:
+        """Keep an alarm from ringing. ``Deadlines`` drops it later."""
+        alarm.deadline_ns = None
+
+    # Waiting calls and grants.
+
+    def changing(self) -> None:
+        """Do nothing: a command from the log may change the state, unlike a read."""
+
+    def answer(self, waiter: Waiter, result: Any) -> None:
+        """Unpark and answer the call of a waiter that its primitive has taken out of its queue."""
+        session = self.state.sessions[waiter.session]
+        waiting_key = self.parked_calls.unpark(session, waiter.seq)
+        methods = self.state.methods
+        if type(result) is Shared:  # Many waiters get this result, and it is pickled only for the first.
+            result.answer = result.answer or methods.encode_result(waiter.object_id, result.result)
+            answer = result.answer
+            result = result.result
+        elif type(result) is Raised:
+            answer = raised(result.error)
+        else:
+            answer = methods.encode_result(waiter.object_id, result)
+        self.notes.note_reply(waiter.object_id, waiter.method, answer, result)
+        if waiting_key is None:
+            self.outbox.reply_and_keep(session, waiter.seq, answer)
+        else:
+            self.idempotent_answers.answer_woken(waiting_key, answer)
+
+    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
+        """Record a grant to a call, so that cancelling the call can undo it."""
+        if session:  # Else it is a timer's callback, which nobody can cancel.
+            self.state.grants.setdefault((session, seq), []).append(RevocableGrant(primitive, grant))
+            self.state.objects.note_target(primitive.object_id)
+
+    def holds(self, scope: Scope, primitive: Primitive) -> None:
+        """Record that a scope holds a grant, so that the end of the scope releases it."""
+        session = self.state.sessions.get(scope.session)
+        if session is not None:
+            session.holdings.setdefault(scope, {})[primitive] = None
+            self.state.objects.note_target(primitive.object_id)
+
+    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+        """Undo ``holds``."""
+        session = self.state.sessions.get(scope.session)
+        if session is None:
+            return
+        held = session.holdings.get(scope)
+        if held is not None:
+            held.pop(primitive, None)
+            if not held:
+                del session.holdings[scope]
+
+    def released(self, since_ns: int) -> None:
+        """Record for the metrics how long a grant was held."""
+        self.outbox.applied.held_s.append((self.state.time_ns - since_ns) / 1e9)
+
+    @property
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and deadlines into groups."""
+        return self.state.inbound
+
+    # Async methods.
+
+    def tasks_of(self, object_id: int) -> coroutines.Tasks:
+        """Return the tasks of an object. Those of a deleted object have ended."""
+        record = self.state.objects.record(object_id)
+        if record is None:
+            ended = coroutines.Tasks(object_id)
+            ended.has_ended = True
+            return ended
+        if record.tasks is None:
+            record.tasks = coroutines.Tasks(object_id)
+        return record.tasks
+
+    def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
+        """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
+        answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
+        self.idempotent_answers.store(object_id, method, key, answer)
+
+    # Caches of ``functools``.
+
+    def may_store(self) -> bool:
+        """Return True: every replica fills its caches alike in the log."""
+        return True
+
+    def caches(self, object_id: int) -> dict[Any, Any]:
+        """Return the ``Record.caches`` of an object. For a deleted object, return a dict that is not kept."""
+        record = self.state.objects.record(object_id)
+        if record is None:
+            return {}
+        record.caches = record.caches or {}
+        return record.caches
+
+    def can_snapshot(self, value: Any) -> bool:
+        """Return whether the beginning of a value can be pickled as state."""
+        called = self.state.objects.record(current().object_id)
+        try:
+            size_of(value, by_identity([None if called is None else called.instance]), _TRIED_BYTES)
+        except Exception as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            return is_too_deep(error)  # Snapshots are taken with a deeper stack than this call has.
+        return True
+
+    # Text for people.
+
+    def audit(self, call: CallContext, action: str) -> None:
+        """Have the leader log an action, with its caller."""
+        if call.session:  # Else it is a timer's callback.
+            self.outbox.applied.audited.append((call.session, call.seq, f"{action}, by {call.describe_caller()}"))
+
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+        """Buffer what a call prints, for its caller or else for the leader. Return False to print it here instead."""
+        state = self.state
+        record = state.objects.record(call.object_id)
+        printed = Printed("" if record is None else record.info.class_name, is_stderr, data)
+        last_caller = 0 if record is None else record.last_caller
+        caller = self.callbacks.resumed or call
+        # A guard or a migration prints for the entry that has set it off. A timer has no entry.
+        session = state.sessions.get(caller.session or self._marker.session or last_caller)
+        if session is not None and session.shows_output:
+            self.outbox.output.write(state.next_slot, session.id, caller.seq, printed)
+        elif call.effects.is_in_log:
+            self.outbox.output.write(state.next_slot, session=0, seq=0, printed=printed)
+        else:
+            return False  # Only the leader executes a read.
+        return True
+
+    def named(self, object_id: int) -> str:
+        """Return the class, id and name of an object; empty if there is no such object."""
+        info = self.state.objects.info(object_id)
+        return "" if info is None else named(info)
+
+    def describe(self, session: int) -> str:
+        """Return the description of a session's process."""
+        live = self.state.sessions.get(session)
+        return "a process that has ended" if live is None else live.description
+
+    # Objects and their groups.
+
+    def note_given(self, object_ids: Iterable[int], method: str) -> None:
+        """Record that a user's method gets these objects as arguments, and so may change them."""
+        for object_id in object_ids:
+            self.notes.note_run(object_id, method)
+
+    def is_object(self, object_id: int, instance: Any) -> bool:
+        """Return whether ``instance`` is the replicated object ``object_id`` itself."""
+        record = self.state.objects.record(object_id)
+        return record is not None and record.instance is instance
+
+    def is_deleted(self, object_id: int, instance: Any) -> bool:
+        """Return whether ``instance`` was a replicated object in ``object_id``'s group, and has been deleted."""
+        group = self.state.objects.group(object_id) or Group()
+        return any(deleted.instance() is instance for deleted in group.deleted.values())
+
+    def id_of(self, object_id: int, instance: Any) -> int:
+        """Return the id of ``instance`` if it is a replicated object in ``object_id``'s group, else ``object_id``."""
+        records = (self.state.objects.group(object_id) or Group()).objects
+        if object_id in records and records[object_id].instance is instance:
+            return object_id
+        return next((other_id for other_id, record in records.items() if record.instance is instance), object_id)
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""
+        group = self.state.objects.group(object_id) or Group()
+        instances = [record.instance for record in group.objects.values()]
+        instances += [deleted.instance() for deleted in group.deleted.values()]
+        return copy.deepcopy(value, memo_keeping(instances))
+
+    def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
+        """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``."""
+        return self.state.keyed_objects.key_text(object_id, receivers, self.state.arguments.last_given)
+
+    def has_idle_ttl(self, object_id: int) -> bool:
+        """Return whether an object is that of a key, in a family with ``idle_ttl``."""
+        info = self.state.objects.info(object_id)
+        return info is not None and IDLE_TTL in info.given
+
+    def settings_changed(self, object_id: int) -> None:
+        """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
+        self.state.keyed_objects.forget_blueprint(object_id)
+
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        """Return the value in an ``OpaqueValue``, with the classes of ``object_id``'s group."""
+        return self.state.arguments.open_opaque(object_id, opaque, for_good=for_good)
+
+
+def begin_hook(state: ReplicatedState, primitive: Primitive, hook: str) -> bool:
+    """Prepare for a hook of a primitive. Return False if the hook must not run, because the primitive's group is gone.
+
+    A hook may run user code, so the executor's marker is set to blame the primitive's object for any fault.
+    """
+    mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
+    state.touched[primitive.object_id] = None
+    return state.objects.group(primitive.object_id) is not None

@@ -1,0 +1,99 @@
+"""Note which user code has run and what has come of it: a reply, an exception, or an exception that has no caller.
+
+The notes let a replica check its execution against the leader's (``divergence_checks``).
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any
+
+from concoord_ray.pickling.exceptions import error_summary, error_text
+from concoord_ray.pickling.state import named
+from concoord_ray.protocol.commands import PLAIN, RAISES_IN_REPLAY, REFUSED, FaultKind, FaultRecord, Outcome
+from concoord_ray.protocol.execution_marker import Marker
+from concoord_ray.protocol.reports import TimerFailure
+from concoord_ray.state_machine.divergence_checks import may_differ, note_run, own_digests
+from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer
+
+_ERROR_CHARACTERS = 300
+#: A longer traceback of a timer's callback is cut to its last characters, this many of them.
+_TRACEBACK_CHARACTERS = 4000
+#: A timer's traceback is not logged if its object has had the same one within this time.
+_LOG_AGAIN_S = 60.0
+
+
+class ExecutionNotes:
+    """Takes notes on the code that runs in the present entry."""
+
+    def __init__(self, state: ReplicatedState, outbox: Outbox, marker: Marker) -> None:
+        self._state = state
+        self._outbox = outbox
+        self._marker = marker
+
+    def note_run(self, object_id: int, method: str) -> None:
+        """Record that code of an object has run, so that the object is soon compared or copied."""
+        note_run(self._state, object_id, method, self._marker.entry)
+
+    def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
+        """Add the answer that a method has made from ``result`` to the slot's digest of its object's replies.
+
+        ``answer`` is None if the call waits. The leader logs its digests, and so a replica finds out that it would have
+        told a caller something else (Rule R25).
+        """
+        state = self._state
+        own = state.unchecked.get(state.next_slot)
+        if answer is not None and answer.outcome is REFUSED:  # The ensemble has answered, and not the method.
+            return
+        if own is None or (object_id, method) not in own.entries:  # This is the method's first reply in the slot.
+            record = state.objects.record(object_id)
+            if record is None or not may_differ(record, method):
+                return
+            note_run(state, object_id, method, self._marker.entry)
+            own = own_digests(state, state.next_slot, self._outbox.applied)
+            own.entries[object_id, method] = self._marker.entry
+        if answer is not None and answer.outcome is PLAIN:
+            summary = answer.payload
+        else:
+            summary = own.summary(state.objects, object_id, answer, result)
+        digests = own.digests.by_object
+        digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
+
+    def note_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
+        """If an answer is an exception, report it in ``Applied.raised``.
+
+        The log says which calls have raised on the leader. A call that raises only in a replay, as after a library has
+        changed, would silently lose what its caller was told had happened. So it becomes a fault (Rule R24).
+        """
+        if answer.outcome is not Outcome.RAISED or self._state.is_known_to_differ(object_id):
+            return
+        error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
+        fault = FaultRecord(
+            objects=(object_id,),
+            method=method,
+            cause=f"{RAISES_IN_REPLAY}: {error}",
+            slot=self._state.next_slot,
+            entry=self._marker.entry,
+            kind=kind,
+            is_missing_code=True,
+        )
+        self._outbox.applied.raised.append(fault)
+
+    def report_background_error(self, object_id: int, name: str, error: Answer) -> None:
+        """Record the exception of a timer or a task for ``inspect``, logging and the metrics. No caller gets it."""
+        self.note_if_raised(object_id, name, error)
+        applied = self._outbox.applied
+        applied.timer_errors += 1
+        traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
+        now_s = self._state.wall_ns / 1e9
+        record = self._state.objects.record(object_id)
+        if record is None:
+            applied.tracebacks.append((f"{name} of the deleted object {object_id}", traceback))
+            return
+        last = record.timer_failure
+        is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
+        if not is_repeat:
+            applied.tracebacks.append((f"{name} of {named(record.info)}", traceback))
+        record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, traceback)

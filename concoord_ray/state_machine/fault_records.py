@@ -1,0 +1,311 @@
+"""Apply the fault records in the log: refuse the entry at fault, or quarantine objects (Rules R21 and R22).
+
+A fault record takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
+
+- Caches lose the results that no snapshot can hold (``tables.group_data``).
+- Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
+- The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
+- The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
+
+If the fault has appeared only in a replay, the later calls of the frozen objects are kept in an incident
+(``quarantine``).
+"""
+
+from __future__ import annotations
+
+import pickletools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.pickling import values
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import (
+    AFTER_ENTRIES,
+    BEFORE_ENTRIES,
+    Batch,
+    Call,
+    Command,
+    Construct,
+    Create,
+    DiscardCalls,
+    Entry,
+    FaultKind,
+    FaultRecord,
+    Resume,
+    Upgrade,
+)
+from concoord_ray.protocol.decoding import command_of
+from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.quarantine import Quarantines, cannot_execute_unreadable
+from concoord_ray.state_machine.quarantine_errors import CALL_IS_KEPT, refuse_command
+from concoord_ray.state_machine.quarantine_modes import keep_release
+from concoord_ray.state_machine.state import Incident, ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, refuse
+from concoord_ray.state_machine.tables.group_data import Writer
+from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
+from concoord_ray.state_machine.tables.object_table import TableEffects
+from concoord_ray.state_machine.timers import Timers
+
+#: The commands that run code of an existing object, or change its quarantine.
+_ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
+#: The kinds of fault that would recur if only one object were suspended, so that its whole group must be frozen.
+_OF_GROUP = (FaultKind.PICKLING, FaultKind.UNPICKLING, FaultKind.HOOK, FaultKind.REPLY)
+#: Objects whose finalizers crash or hang. This list keeps them alive, so that the finalizers never run.
+_never_finalized: list[Any] = []
+
+
+class FaultRecords:
+    """Applies fault records, and intercepts the commands that they keep from executing."""
+
+    def __init__(self, state: ReplicatedState, effects: TableEffects, quarantines: Quarantines, timers: Timers) -> None:
+        self._state = state
+        self._effects = effects
+        self._quarantines = quarantines
+        self._timers = timers
+        #: The answer to the present entry, if a fault record refuses it.
+        self._refusal: Answer | None = None
+        #: The fault record that blames an object which the present entry is about to create.
+        self._creation_at_fault: FaultRecord | None = None
+
+    # Slots.
+
+    def begin_slot(self, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
+        """Append a slot's batch, and the records of faults in that slot, to each ``Incident`` that covers the slot.
+
+        A fault record with ``keeps_calls`` opens an incident. An incident that ends at this slot is closed.
+        """
+        state = self._state
+        incidents = state.quarantines.incidents
+        for fault in fault_records:
+            if fault.keeps_calls and fault.answered_below not in incidents:
+                incidents[fault.answered_below] = Incident(self._take_snapshot(fault_records))
+        for key, incident in incidents.items():
+            if self._quarantines.is_recording(key):
+                incident.batches.append(replace(batch, fault_records=()))
+                incident.fault_records += fault_records
+        if state.next_slot in incidents:
+            self._quarantines.close_incident(state.next_slot)
+        state.quarantines.pending += fault_records
+
+    def end_slot(self, logged: Iterable[FaultRecord]) -> bool:
+        """Handle ``logged``, the fault records in this slot's batch. Returns whether one of them came too late.
+
+        Usually a fault record was applied at the earlier slot of its fault, and now only leaves
+        ``QuarantineState.pending``. A fault record is too late if this replica executed the slot of the fault without
+        knowing the fault record. Such a fault record is applied now, to the present state.
+        """
+        pending = self._state.quarantines.pending
+        is_late = False
+        for fault in logged:
+            if fault in pending:
+                pending.remove(fault)
+            else:
+                is_late = True
+                cause = f"{fault.cause} on other replicas; this state has the calls that they refused"
+                self.enforce([replace(fault, cause=cause, answered_below=0, keeps_calls=False)], None)
+        return is_late
+
+    def _take_snapshot(self, fault_records: Sequence[FaultRecord]) -> bytes:
+        """Take the snapshot of an incident, without the objects whose pickling may crash or hang."""
+        faults = list(fault_records)
+        faults += [replace(case.fault, objects=(object_id,)) for object_id, case in self._quarantines.cases.items()]
+        omit = [
+            fault for fault in faults if fault.kind is FaultKind.PICKLING and fault.method != snapshot.REFUSED_BY_PICKLE
+        ]
+        return bytes(snapshot.write(self._state, self._effects, omit=omit).data)
+
+    # The entry at fault.
+
+    def enforce(self, fault_records: Iterable[FaultRecord], entry: Entry | None) -> None:
+        """Apply the fault records about the entry that executes next. ``entry`` is None for a slot's timers or digests.
+
+        Fault records that freeze a group are applied first, because suspending an object runs hooks of primitives, and
+        one of the fault records may blame those hooks.
+        """
+        for fault in sorted(fault_records, key=_freezes_group, reverse=True):
+            command = None if entry is None else command_of(entry)
+            if type(command) is Call:
+                command = replace(command, object_id=self._state.keyed_objects.target_of(command))
+            if fault.kind is FaultKind.CACHE:
+                self._sweep(fault.objects)
+            elif self._blames_new_object(fault, command):
+                self._creation_at_fault = fault
+            elif self._is_refusal_enough(fault, command):
+                self._refusal = refuse_command(fault, command)
+            else:
+                for object_id in fault.objects:
+                    self._quarantine(object_id, fault, command)
+
+    def end_entry(self) -> None:
+        """Forget what ``enforce`` has decided about the entry that was executed."""
+        self._refusal = None
+        self._creation_at_fault = None
+
+    def _blames_new_object(self, fault: FaultRecord, command: Command | None) -> bool:
+        """Return whether a fault record names one of the ids that a command is about to give to new objects."""
+        n_new_ids = len(getattr(command, "family_keys", ()))
+        if isinstance(command, Create):
+            n_new_ids += 1
+        first_id = self._state.objects.next_id
+        return len(fault.objects) == 1 and first_id <= fault.objects[0] < first_id + n_new_ids
+
+    def _is_refusal_enough(self, fault: FaultRecord, command: Command | None) -> bool:
+        """Return whether refusing the entry's command avoids a fault, so that nothing has to be quarantined."""
+        if not isinstance(command, _ON_OBJECT) or fault.keeps_calls:
+            return False
+        if command.object_id not in self._state.objects.ids_in_group(fault.objects[0]):
+            return False
+        if self._refusal is not None:
+            # The command is refused already, so this second fault must come from the entry's acknowledgements.
+            return False
+        return fault.is_missing_code or type(command) is not Call
+
+    def _quarantine(self, object_id: int, fault: FaultRecord, command: Command | None) -> None:
+        """Apply a fault record to one object, which may be deleted. ``command`` is that of the entry at fault."""
+        state = self._state
+        group = state.objects.group(object_id)
+        if fault.kind is FaultKind.FINALIZER or group is None:
+            self._prevent_finalizers(object_id, group)
+        if group is None:
+            return
+        record = state.objects.record(object_id)
+        is_timer_at_fault = fault.entry == BEFORE_ENTRIES
+        if _freezes_group(fault) or group.frozen is not None or (record is None and not is_timer_at_fault):
+            self._quarantines.freeze(object_id, fault)
+        elif state.unreadable:
+            raise cannot_execute_unreadable(state)
+        elif record is None:
+            self._timers.cancel_timers_of(object_id)
+        else:
+            self._quarantines.suspend(record, fault, command)
+
+    def _prevent_finalizers(self, object_id: int, group: Group | None) -> None:
+        """Keep alive for ever the instances in an object's group, and all that sessions and timers have of it."""
+        if group is not None:
+            _never_finalized.extend(record.instance for record in group.objects.values())
+        _never_finalized.extend(target for target in self._state.inbound.all() if object_id_of(target) == object_id)
+
+    def _sweep(self, object_ids: Iterable[int]) -> None:
+        """Drop what no snapshot can hold from the caches, tasks and timers in the groups of these objects."""
+        state = self._state
+        timers: dict[Group | None, list[Any]] = {}
+        for timer in state.timers.live():
+            timers.setdefault(state.objects.group(object_id_of(timer)), []).append(timer)
+        writer = Writer(state.objects.library, self._effects)
+        for group in filter(None, map(state.objects.group, object_ids)):
+            writer.sweep(group, timers.get(group, ()))
+
+    # Commands that must not execute.
+
+    def intercept(self, entry: Entry, command: Command) -> Answer | None:
+        """Return the answer to a command that must not execute now, or None if it may execute.
+
+        A command does not execute if a fault record refuses it, or if it is kept to be replayed when its object is
+        resumed.
+        """
+        state = self._state
+        fault = self._creation_at_fault
+        if fault is not None and not fault.keeps_calls:
+            state.objects.next_id += 1  # A failed creation uses up its id too.
+            return refuse_command(fault, command)
+        if self._refusal is not None:
+            return self._refusal
+        if not any(map(self._quarantines.is_recording, state.quarantines.incidents)):
+            return None
+        if not isinstance(command, (Create, *_ON_OBJECT)):
+            return None
+        if type(command) is Create and state.objects.find(command.name or ""):  # No constructor runs.
+            return None
+        involved_ids = self._find_involved(command)
+        fault = fault or self._find_recording_fault(involved_ids)
+        if fault is None:
+            return None
+        self._keep_command(entry, command, involved_ids, fault)
+        return refuse(CALL_IS_KEPT)
+
+    def _find_involved(self, command: Create | Call | Construct | Upgrade | Resume | DiscardCalls) -> list[int]:
+        """Return the ids of the objects that a command may change. Its own object, if it has one, comes last."""
+        involved_ids = list(_find_handles(command))
+        records = [self._state.keyed_objects.find(key) for key in getattr(command, "family_keys", ())]
+        if type(command) is Upgrade:
+            records += self._state.keyed_objects.with_members(command.object_id)
+        involved_ids += [record.info.object_id for record in records if record is not None]
+        if not isinstance(command, Create):
+            involved_ids.append(command.object_id)
+        return involved_ids
+
+    def _find_recording_fault(self, object_ids: Iterable[int]) -> FaultRecord | None:
+        """Return the fault of the first of these objects whose calls are being kept; None if there is none."""
+        for object_id in object_ids:
+            case = self._quarantines.cases.get(object_id)
+            if case is not None and self._quarantines.is_recording(case.incident):
+                return case.fault
+        return None
+
+    def _keep_command(self, entry: Entry, command: Command, involved_ids: list[int], fault: FaultRecord) -> None:
+        """Count a command among the kept calls, and freeze all objects that it involves."""
+        state = self._state
+        objects = state.objects
+        if isinstance(command, Create):
+            new_id = self._state.constructors.reserve(command)
+            involved_ids = [*involved_ids, new_id]
+            if command.ends_with is not None:
+                state.non_detached[new_id] = entry.session, command.ends_with
+        elif isinstance(command, Construct):
+            objects.next_id += 1  # It used up an id when it first ran, and later objects must get the same ids again.
+        self._quarantines.keep_call(list(filter(objects.info, involved_ids)), fault)
+        if type(command) is Call and not self._quarantines.is_blamed(command, fault):
+            # If the kept calls are discarded, a release among them must still take effect.
+            keep_release(state, entry.session, entry.seq, command, is_in_incident=True)
+
+    def intercept_creation(self, family: Record, key_text: str, object_id: int) -> Answer | None:
+        """Return a command's refusal if a fault record blames the object that it would create for a key, else None.
+
+        If the command has to be kept instead, add that object without running its constructor, and quarantine it
+        together with its family. ``intercept`` then keeps the command.
+        """
+        family_id = family.info.object_id
+        fault = self._creation_at_fault
+        if fault is not None and fault.objects == (object_id,):
+            self._creation_at_fault = None
+            if not fault.keeps_calls:
+                return refuse_command(fault, None)
+        else:
+            fault = self._find_recording_fault((family_id,))
+            if fault is None:
+                return None
+        record = self._state.keyed_objects.add(object_id, family, key_text)
+        record.group.data = ChunkedBytes()  # Its data are missing until the replay constructs it.
+        self._quarantines.freeze_together((family_id, object_id), fault)
+        return None
+
+
+def _freezes_group(fault: FaultRecord) -> bool:
+    """Return whether a fault record freezes the whole group of an object, instead of suspending the object."""
+    is_in_copy = fault.entry == AFTER_ENTRIES and fault.method == "__setstate__"  # Loading a copy has crashed or hung.
+    return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP or is_in_copy
+
+
+def _find_handles(command: Command) -> Iterator[int]:
+    """Yield the ids of the objects among a command's arguments, without unpickling the arguments."""
+    for pickled in (getattr(command, "args", b""), *getattr(command, "values", ())):
+        try:
+            if values.plain_arguments(pickled) is None:
+                yield from _find_persistent_ids(bytes(pickled))  # Large arguments are a memoryview.
+        except ValueError:  # The call was refused when it first ran.
+            return
+
+
+def _find_persistent_ids(pickled: bytes) -> Iterator[int]:
+    """Yield the object id of each handle in a pickle. A handle is the persistent id ``(ensemble, object_id)``."""
+    before_last: int | str | None = None
+    last: int | str | None = None
+    for opcode, argument, _ in pickletools.genops(pickled):
+        if opcode.name in ("MEMOIZE", "FRAME"):
+            continue
+        if opcode.name == "BINPERSID" and last == "TUPLE2" and type(before_last) is int:
+            yield before_last
+        before_last = last
+        last = argument if type(argument) is int else opcode.name

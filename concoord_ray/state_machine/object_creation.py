@@ -1,0 +1,184 @@
+"""Execute the commands that create an object, or construct an existing one again."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, ObjectExists, Overloaded
+from concoord_ray.protocol.callers import Creator, cluster_of
+from concoord_ray.protocol.commands import Construct, Create, Delete, FaultKind, LinkShards, ObjectInfo, Outcome
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.family_keys import LONGEST_NAME, other_list, split_name
+from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.mode_changes import ModeChanges
+from concoord_ray.state_machine.object_deletion import Deletion
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
+from concoord_ray.state_machine.tables.sessions import Session
+from concoord_ray.state_machine.timers import Timers
+
+
+class Creation:
+    """The handlers of ``Create``, ``Construct`` and ``LinkShards``."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: Effects,
+        notes: ExecutionNotes,
+        cancellation: Cancellation,
+        timers: Timers,
+        deletion: Deletion,
+        modes: ModeChanges,
+        config: Config,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._cancellation = cancellation
+        self._timers = timers
+        self._deletion = deletion
+        self._modes = modes
+        self._max_objects = config.max_objects
+
+    def create(self, session: Session, seq: int, command: Create) -> Answer:
+        """Create an object. With ``command.get_if_exists``, return the object of that name and class if it exists."""
+        objects = self._state.objects
+        if self._state.non_detached:
+            self._delete_leftover(command)
+        new_id = objects.next_id
+        method = f"{command.class_name}.__init__"
+        mark(new_id, method, FaultKind.CONSTRUCTOR)
+        answer = self._create_or_get(session, seq, command)
+        # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
+        objects.next_id = new_id + 1
+        if command.by_state and answer.outcome is Outcome.VALUE:
+            info = objects.find(command.name or "")  # With ``get_if_exists`` this may be an older object.
+            self._modes.declare(
+                self._state.keyed_objects.with_members(new_id if info is None else info.object_id), command
+            )
+        self._notes.note_run(new_id, "__init__")
+        self._notes.note_if_raised(new_id, method, answer, FaultKind.CONSTRUCTOR)
+        return answer
+
+    def construct_again(self, session: Session, seq: int, command: Construct) -> Answer:
+        """Run an object's constructor again: create a new object, and give it the id and name of the existing one."""
+        state = self._state
+        object_id = command.object_id
+        creation = state.constructors.command_to_create_again(command)
+        if isinstance(creation, Answer):
+            self._notes.note_if_raised(object_id, "__init__", creation)
+            return creation
+        if (refusal := self._deletion.refuse_if_held(object_id, "Wait for its release")) is not None:
+            return refusal
+        mark(object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
+        answer = self._create_or_get(session, seq, creation)
+        if answer.outcome is not Outcome.VALUE:
+            self._notes.note_if_raised(object_id, "__init__", answer)
+            return answer
+        waiters = self._deletion.find_waiters((object_id,))
+        unused_id = state.constructors.replace_by_last(object_id)
+        self._notes.note_run(object_id, "__init__")
+        state.keepers.forget((unused_id,))
+        self._deletion.fail_waiters(waiters, "The object was constructed again while this call waited in it.")
+        self._deletion.collect_garbage((unused_id,))
+        return value(None)
+
+    def link_shards(self, command: LinkShards) -> Answer:
+        """Record where the other shards of a family are."""
+        record = self._state.objects.record(command.object_id)
+        if record is None or record.info.is_closed:
+            return no_such_id(command.object_id)
+        record.info = replace(record.info, shards=command.shards)
+        return value(record.info)
+
+    def finish_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
+        """Clean up after a constructor that has raised ``error``, or has begun to wait. Return its error, if any."""
+        waiter = session.parked.get(context.seq)
+        if waiter is not None:
+            self._cancellation.withdraw((waiter,))
+            self._state.delete_object(context.object_id)
+            self._timers.cancel_timers_of(context.object_id)
+            return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
+        if error is not None:
+            self._timers.cancel_timers_of(context.object_id)
+            self._deletion.collect_garbage((context.object_id,))
+        return error
+
+    def refuse_if_no_room(self, n_new: int = 1) -> Answer | None:
+        """Return a refusal if so many new objects would exceed ``max_objects``, else None."""
+        count = len(self._state.objects)
+        if count + n_new <= self._max_objects:
+            return None
+        text = f"There are {count} objects in the ensemble, and max_objects is {self._max_objects}."
+        return refuse(Overloaded(f"{text} Delete some, or raise it with concoord.restart(max_objects=...)."))
+
+    def _delete_leftover(self, command: Create) -> None:
+        """Delete the object that has the wanted name, if it should have ended with a process of a former cluster.
+
+        Nobody reports such an end. With an archive that cluster may still run, so the process's session must be gone.
+        """
+        state = self._state
+        existing = state.objects.find(command.name or "")
+        this_cluster = cluster_of((command.creator or Creator()).job)
+        if existing is None or existing.object_id not in state.non_detached or not this_cluster:
+            return
+        session_id, ends_with = state.non_detached[existing.object_id]
+        is_of_other_cluster = cluster_of(ends_with) not in ("", this_cluster)
+        if is_of_other_cluster and (command.is_only_cluster or session_id not in state.sessions):
+            self._deletion.delete(Delete(existing.object_id))
+
+    def _create_or_get(self, session: Session, seq: int, command: Create) -> Answer:
+        """Check the name, run the constructor, and record with whom the new object ends."""
+        state = self._state
+        existing = None if command.name is None else state.objects.find(command.name)
+        if existing is not None:
+            return self._answer_for_existing(existing, command)
+        family_name, key_text = split_name(command.name or "")
+        family = state.objects.find(family_name)
+        if family is not None and family.is_family:
+            text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
+            return refuse(ObjectExists(text))
+        refusal = self.refuse_if_no_room() or refuse_if_too_long("name", command.name or "")
+        if refusal is not None:
+            return refusal
+        context = CallContext(self._effects, session.id, seq, command.owner, object_id=0)
+        answer = state.constructors.create(context, command)  # This sets ``context.object_id``.
+        error = self.finish_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
+        if error is not None:
+            return error
+        if command.name is None:
+            state.keepers.begin(session.id, context.object_id, (command.creator or Creator()).job)
+        elif command.ends_with is not None:
+            state.non_detached[context.object_id] = session.id, command.ends_with
+        return answer
+
+    def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
+        """Return the object that has the wanted name if the command may share it, and a refusal otherwise."""
+        if existing.is_family != command.is_family:
+            kind = "a family, made by keyed()" if existing.is_family else "one object, not a family"
+            return refuse(ObjectExists(f"{command.name!r} exists, and is {kind}. Use another name."))
+        if existing.is_closed:
+            return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
+        if existing.ensembles != command.ensembles:
+            return refuse(other_list(command.name, existing.ensembles, command.ensembles))
+        if not command.get_if_exists:
+            text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
+            return refuse(ObjectExists(text))
+        record = self._state.objects[existing.object_id]
+        if not record.may_be_of_class(command.origin):
+            other_origin = record.code.origin
+            text = f"The object called {command.name!r} is a {other_origin}, not a {command.origin}. Use another name."
+            return refuse(ObjectExists(text))
+        return value(existing)
+
+
+def refuse_if_too_long(noun: str, text: str) -> Answer | None:
+    """Return a refusal if a text is too long for a new object, else None. ``noun`` is "name" or "key"."""
+    if len(text) <= LONGEST_NAME:
+        return None
+    problem = f"The {noun} {text[:40]!r}... has {len(text):,} characters, and at most {LONGEST_NAME:,} are allowed."
+    return refuse(ConfigurationError(f"{problem} Use a hash of it, such as its SHA-256."))

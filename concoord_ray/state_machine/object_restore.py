@@ -1,0 +1,125 @@
+"""Copy one object from an earlier state into the present one, for ``concoord.restore``.
+
+The caller loads the earlier state into a state machine of its own, which exports the object as a ``Reinstate`` command.
+The ensemble adds the copy frozen and still pickled, and a ``Resume`` loads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from concoord_ray.errors import ObjectExists, ProtocolViolation
+from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.commands import FaultKind, FaultRecord, ObjectInfo, Reinstate
+from concoord_ray.protocol.family_keys import split_name
+from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.mode_changes import ModeChanges
+from concoord_ray.state_machine.object_creation import Creation
+from concoord_ray.state_machine.quarantine import Quarantines
+from concoord_ray.state_machine.quarantine_modes import QuarantineModes
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, refuse, value
+from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.object_table import TableEffects
+from concoord_ray.state_machine.tables.replication_modes import Mode
+
+#: ``FaultRecord.method`` of a copy that waits for its ``Resume``.
+RESTORING = "restore()"
+_NOT_LOADED = "has copied it from an earlier state, and it is not loaded yet"
+
+
+class ObjectRestore:
+    """Makes and executes ``Reinstate`` commands."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: TableEffects,
+        creation: Creation,
+        quarantines: Quarantines,
+        quarantine_modes: QuarantineModes,
+        modes: ModeChanges,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._creation = creation
+        self._quarantines = quarantines
+        self._quarantine_modes = quarantine_modes
+        self._modes = modes
+
+    def export(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:
+        """Return the command that adds a copy of an object, and of its group, to the state of ``ensemble``.
+
+        The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
+        A family is copied with the objects for its keys.
+        """
+        state = self._state
+        one_per_group = {
+            record.group: record.info.object_id for record in state.keyed_objects.with_members(info.object_id)
+        }
+        for object_id in one_per_group.values():  # Freezing moves the alarms and grants into the group.
+            self._quarantine_modes.freeze(object_id, value(None))
+        clocks = None if ensemble == state.ensemble else Clocks(state.time_ns, self._effects.expiry_time_ns)
+        exported = snapshot.export_groups(list(one_per_group), state.objects, self._effects)
+        member_ids = {object_id for group in one_per_group for object_id in group.objects}
+        modes = {object_id: int(mode) for object_id, mode in state.modes.items() if object_id in member_ids}
+        return Reinstate(name=name, object_id=info.object_id, group=exported, clocks=clocks, modes=modes)
+
+    def reinstate(self, command: Reinstate) -> Answer:
+        """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
+        state = self._state
+        try:
+            groups = snapshot.import_groups(command.group, state.objects.next_id, command.object_id, command.name)
+        except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
+            return refuse(ProtocolViolation(f"The group to restore cannot be decoded: {error}"))
+        records = [record for group in groups for record in group.objects.values()]
+        by_name = {record.info.name: record for record in records if record.info.name is not None}
+        for name in by_name:
+            if state.objects.find(name) is not None:
+                return refuse(ObjectExists(f"An object called {name!r} exists. Delete it, or give another as to=."))
+        if (refusal := self._creation.refuse_if_no_room(len(by_name))) is not None:
+            return refusal
+
+        self._add_groups(groups, command.clocks)
+        self._restore_modes(groups, command.modes)
+        copy = by_name[command.name]
+        self._join_family(copy, command.name)
+        for record in records:
+            if record.info.name is None:  # No process has a handle of it, so only the copy keeps it alive.
+                state.keepers.begin_unkept(record.info.object_id)
+        named_ids = tuple(record.info.object_id for record in by_name.values())
+        fault = FaultRecord(named_ids, RESTORING, _NOT_LOADED, kind=FaultKind.UNPICKLING)
+        self._quarantines.freeze_together(named_ids, fault)
+        return value(copy.info)
+
+    def _add_groups(self, groups: Sequence[Group], their_clocks: Clocks | None) -> None:
+        """Add frozen groups. If they have another ensemble's clocks, their deadlines are shifted when they load."""
+        state = self._state
+        for group in groups:
+            if their_clocks is not None and group.frozen is not None:
+                group.frozen.shift = Clocks(
+                    time_ns=state.time_ns - their_clocks.time_ns,
+                    expiry_time_ns=self._effects.expiry_time_ns - their_clocks.expiry_time_ns,
+                )
+            state.objects.add_group(group)
+        state.note_holders(groups)
+
+    def _restore_modes(self, groups: Sequence[Group], former_modes: dict[int, int]) -> None:
+        """Give the copied objects the modes that they had under their former ids. Unknown modes are ignored."""
+        new_ids: dict[int, int] = {}
+        for group in groups:
+            if group.frozen is not None:
+                new_ids |= group.frozen.new_ids
+        for former_id in former_modes.keys() & new_ids.keys():
+            if former_modes[former_id] in tuple(Mode):
+                self._state.modes[new_ids[former_id]] = Mode(former_modes[former_id])
+        self._modes.report()
+
+    def _join_family(self, copy: Record, name: str) -> None:
+        """Make the copy the object of a key, if its new name is that of a key in an existing family."""
+        family_name, key_text = split_name(name)
+        family = self._state.objects.find(family_name)
+        if family is not None and family.is_family and not copy.info.is_family:
+            copy.info = replace(copy.info, family=family.object_id, key_text=key_text)

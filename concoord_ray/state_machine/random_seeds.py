@@ -1,0 +1,49 @@
+"""Derive the seeds of the random values in user code from the entropy that the leader has put into the batch.
+
+Every replica gets the same seeds. A seed does not depend on what other objects have drawn. Otherwise a fault record
+that skips their calls would change random values which this object's callers have seen already.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from random import Random
+
+from concoord_ray.protocol.execution_marker import Marker
+from concoord_ray.runtime.context import CallContext, current
+from concoord_ray.state_machine.state import ReplicatedState
+
+
+class RandomSeeds:
+    """Gives each use of randomness in a slot a name of its own, from which its seed follows."""
+
+    def __init__(self, state: ReplicatedState, marker: Marker) -> None:
+        self._state = state
+        self._marker = marker
+        #: How many generators each object has asked for in this slot, by its id; and how many seeds were taken
+        #: without a session, by entry and object id. The state machine empties this before each slot.
+        self.counts: dict[int | tuple[int, int], int] = {}
+
+    def new_generator(self) -> Random:
+        """Return a generator for ``concoord.random()``. Its name is the slot, the object, and a count."""
+        state = self._state
+        object_id = current().object_id
+        count = self.counts.get(object_id, 0) + 1
+        self.counts[object_id] = count
+        name = f"{state.ensemble}/{state.next_slot}/{count + (object_id << 32)}"
+        # The numbers of a ``Random`` give its seed away, so the seed is a hash that does not give the entropy away.
+        return Random(hashlib.blake2b(name.encode(), key=state.entropy).digest())
+
+    def seed_for(self, call: CallContext) -> bytes:
+        """Return the leader's entropy, followed by the name of a call and of its stage.
+
+        Code without a session, such as a timer, has no seq for its name. It is counted within its entry and object.
+        """
+        if call.session:  # One command may both construct the objects for its keys and call a method.
+            name = f"{call.session}/{call.seq}/{call.method}/{call.stage}"
+        else:
+            entry = self._marker.entry
+            count = self.counts.get((entry, call.object_id), 0) + 1
+            self.counts[entry, call.object_id] = count
+            name = f"0/{entry}/{count}"
+        return self._state.entropy + f"{self._state.next_slot}/{call.object_id}/{name}".encode()

@@ -1,0 +1,178 @@
+"""Open sessions, and end sessions and Ray tasks: cancel their waiting calls, and release what they hold.
+
+Both kinds of end take three steps in this order (Rule R4):
+
+1. Calls such as ``Lock.lost`` are answered, while they still wait.
+2. The other waiting calls are withdrawn.
+3. The grants are released. Any earlier, a released lock could go to a waiting call of the scope that is ending.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from concoord_ray.config import Config
+from concoord_ray.errors import CallCancelled, Overloaded
+from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, OpenSession, SetLease
+from concoord_ray.protocol.executor_results import Expiry
+from concoord_ray.runtime.context import Waiter, entered
+from concoord_ray.runtime.guards import has_run
+from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.effects import LogEffects, begin_hook
+from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, refuse, value
+from concoord_ray.state_machine.tables.sessions import Session
+
+#: A session remembers this many of its Ray tasks that have ended.
+_ENDED_TASKS = 1000
+
+_TASK_ENDED = CallCancelled(
+    "The call was cancelled, because the Ray task that made it has ended, and a task that has ended can hold no lock, "
+    "permit or delivery. Make the call in the task or actor that is to hold it."
+)
+
+
+class SessionLifecycle:
+    """Opens and ends sessions, and ends their Ray tasks."""
+
+    def __init__(
+        self, state: ReplicatedState, effects: LogEffects, outbox: Outbox, cancellation: Cancellation, config: Config
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._outbox = outbox
+        self._cancellation = cancellation
+        self._max_sessions = config.max_sessions
+
+    # Sessions.
+
+    def open_session(self, entry: Entry, command: OpenSession) -> Answer:
+        """Open a session, and answer with its id. The entry's seq is a nonce: a retry gets the same session."""
+        state = self._state
+        nonce = entry.seq
+        if nonce in state.session_of_nonce:
+            return value(state.session_of_nonce[nonce])
+        if len(state.sessions) >= self._max_sessions:
+            text = (
+                f"{len(state.sessions)} processes have a session in the ensemble, and max_sessions is "
+                f"{self._max_sessions}. Wait until one exits, or start another ensemble."
+            )
+            return refuse(Overloaded(text))
+        session = Session(state.next_session, nonce, command.ttl_ns, command.description)
+        session.last_slot = state.next_slot
+        session.shows_output = command.shows_output
+        state.next_session += 1
+        state.sessions[session.id] = session
+        state.session_of_nonce[nonce] = session.id
+        self._outbox.applied.opened.append((session.id, session.ttl_ns))
+        return value(session.id)
+
+    def set_lease(self, session: Session, command: SetLease) -> Answer:
+        """Change the length of a session's lease. The replica learns of that as it does of a new session."""
+        session.ttl_ns = command.ttl_ns
+        self._outbox.applied.opened.append((session.id, session.ttl_ns))
+        return value(None)
+
+    def expire_session(self, command: ExpireSession) -> None:
+        """End a session that has been silent, or whose process has died.
+
+        Nothing happens if the session has an entry after ``command.seen_slot``. The proposer had not seen that entry,
+        and so was wrong about the silence (Rule R3).
+        """
+        state = self._state
+        session = state.sessions.get(command.session)
+        if session is None or session.last_slot > command.seen_slot:
+            return
+        if not session.parked and not state.has_grants(session):
+            state.ended_sessions.idle[session.id] = None
+        expiry = Expiry(
+            session=session.id,
+            process=session.description,
+            has_died=command.seen_slot == NO_SLOT_AFTER,
+            holds=sum(map(len, session.holdings.values())),
+            waiters=len(session.parked),
+        )
+        self._outbox.applied.expired.append(expiry)
+        self.end_session(session)
+
+    def end_session(self, session: Session) -> None:
+        """End a session: withdraw its parked calls, and then release its locks and other grants."""
+        state = self._state
+        scopes = list(session.holdings)
+        self._announce_loss(session, scopes)
+        state.ended_sessions.add(session)
+        waiters = list(session.parked.values())
+        self._cancellation.withdraw(waiters, is_abandoned=True)
+        for waiter in waiters:
+            expired = refuse(state.ended_sessions.error(session.id, waiter.seq))
+            self._outbox.reply_to_abandoned(session, waiter.seq, expired)
+            state.grants.pop((session.id, waiter.seq), None)
+        self._release_holdings(session, scopes)
+        state.kept_bytes -= session.kept_bytes
+        del state.sessions[session.id]
+        del state.session_of_nonce[session.nonce]
+        self._outbox.applied.ended.append(session.id)
+
+    # Ray tasks.
+
+    def end_task(self, session: Session, task: str) -> None:
+        """End one Ray task of a live session: release what the task holds, and cancel its calls that wait to acquire.
+
+        Ray reuses processes, and the next task must not inherit this one's locks. The task's other calls go on waiting,
+        just as calls of a Ray actor outlive the task that made them (Rule R5).
+        """
+        session.ended_tasks[task] = None
+        if len(session.ended_tasks) > _ENDED_TASKS:
+            self._forget_oldest_task(session)
+        self._end_scope(session, Scope(session.id, task), session.parked.values())
+
+    def release_if_task_ended(self, session: Session, seq: int, scope: Scope) -> None:
+        """Clean up after the method of call ``seq``, if it has run for a Ray task which has ended already.
+
+        Whatever the call has acquired is released. If the call waits to acquire something, it is cancelled.
+        """
+        if scope.task in session.ended_tasks:
+            waiters = [session.parked[seq]] if seq in session.parked else []
+            self._end_scope(session, scope, waiters)
+
+    def _forget_oldest_task(self, session: Session) -> None:
+        """Forget the oldest of a session's ended tasks that is not needed any more."""
+        # A thaw releases what ended tasks held in the group, so those tasks must be remembered until then.
+        needed = self._state.frozen_holders()
+        # A call that waits for a ``@when`` guard has yet to run, and may acquire something for its task then.
+        needed.update(waiter.owner.scope for waiter in session.parked.values() if not has_run(waiter))
+        for task in session.ended_tasks:
+            if Scope(session.id, task) not in needed:
+                del session.ended_tasks[task]
+                return
+
+    def _end_scope(self, session: Session, scope: Scope, parked: Iterable[Waiter]) -> None:
+        """Release what an ended task holds, and cancel its calls in ``parked`` that wait to acquire, say, a lock."""
+        of_scope = [waiter for waiter in parked if waiter.owner.scope == scope]
+        self._announce_loss(session, [scope])
+        # That may have answered some of the waiters.
+        still_parked = filter(self._effects.waits, of_scope)
+        acquiring = [waiter for waiter in still_parked if waiter.primitive._would_hold(waiter)]
+        self._cancellation.withdraw(acquiring)
+        for waiter in acquiring:
+            self._outbox.reply_and_keep(session, waiter.seq, refuse(_TASK_ENDED))
+        self._release_holdings(session, [scope])
+
+    # The first and the last step of both.
+
+    def _announce_loss(self, session: Session, scopes: list[Scope]) -> None:
+        """Let each held primitive answer the calls that wait for these scopes to lose it."""
+        with entered(self._effects.own_context()):
+            for scope in scopes:
+                for primitive in list(session.holdings.get(scope, ())):
+                    if begin_hook(self._state, primitive, "losing"):
+                        primitive._losing(scope)
+
+    def _release_holdings(self, session: Session, scopes: list[Scope]) -> None:
+        with entered(self._effects.own_context()):
+            for scope in scopes:
+                for primitive in session.holdings.pop(scope, ()):
+                    if begin_hook(self._state, primitive, "release_scope"):
+                        primitive._release_scope(scope)

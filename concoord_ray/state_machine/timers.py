@@ -1,0 +1,132 @@
+"""Fire what ensemble time has made due: the timeouts of waiting calls, users' timers, and the alarms of primitives.
+
+``tables.deadlines`` keeps them in order.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.errors import Overloaded
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.runtime.context import Alarm, Waiter, entered
+from concoord_ray.runtime.timer import Timer
+from concoord_ray.runtime.waiting import PARKED
+from concoord_ray.state_machine.effects import LogEffects, begin_hook
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, run, value
+from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
+from concoord_ray.state_machine.tables.groups import object_id_of
+from concoord_ray.state_machine.tables.method_calls import loop_for
+from concoord_ray.state_machine.tables.sessions import Session
+
+#: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
+#: otherwise stop the ensemble, although no single callback exceeds ``method_timeout_s``.
+_MAX_TIMER_GROWTH = 50_000
+#: The timers of deleted objects are removed in bulk, when the number of all timers is at most this multiple of the
+#: number of deletions since the last removal.
+_TIMERS_PER_DELETION = 32
+
+
+class Timers:
+    """Fires the deadlines that are due, and removes those of objects that are gone."""
+
+    def __init__(self, state: ReplicatedState, effects: LogEffects, notes: ExecutionNotes) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        #: The number of objects deleted since their timers were last removed.
+        self._n_deletions = 0
+
+    def fire_due(self) -> bool:
+        """Handle every alarm and call timeout that is due, up to the horizon. Returns whether there was one.
+
+        Raises Overloaded if the timers of one object grow by over ``_MAX_TIMER_GROWTH``.
+        """
+        state = self._state
+        has_fired = False
+        growth_by_object: dict[int, int] = {}
+        until_ns = state.time_ns if state.horizon_ns is None else min(state.time_ns, state.horizon_ns)
+        while (due := state.timers.pop_due(until_ns)) is not None:
+            object_id = object_id_of(due)
+            # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
+            if state.objects.group(object_id) is None:
+                continue
+            has_fired = True
+            with entered(self._effects.own_context()):
+                if not isinstance(due, Alarm):
+                    self._time_out(due)
+                    continue
+                n_set_before = state.timers.n_set
+                self._ring(due)
+            n_set_by_alarm = state.timers.n_set - n_set_before
+            growth_by_object[object_id] = growth_by_object.get(object_id, 0) + n_set_by_alarm - 1
+            if growth_by_object[object_id] > _MAX_TIMER_GROWTH:
+                raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+        return has_fired
+
+    def time_out_early(self, session: Session, seq: int) -> Answer:
+        """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""
+        waiter = session.parked.get(seq)
+        if waiter is not None and waiter.deadline_ns is not None and self._state.objects.group(object_id_of(waiter)):
+            waiter.deadline_ns = None
+            with entered(self._effects.own_context()):
+                self._time_out(waiter)
+        return value(None)
+
+    def _time_out(self, waiter: Waiter) -> None:
+        """Take a waiter out of its queue, and answer it with what its primitive gives for a timeout."""
+        mark(waiter.object_id, f"the timeout of {waiter.method}")
+        self._state.touched[waiter.object_id] = None
+        waiter.queue.remove(waiter)
+        self._state.waiting_keys.pop(waiter.session, waiter.seq)  # The hook may wake another call with the same key.
+        result = waiter.primitive._timed_out(waiter)
+        if result is not PARKED:  # A ``Condition.wait`` goes on waiting, for its lock.
+            self._effects.answer(waiter, result)
+
+    def _ring(self, alarm: Alarm) -> None:
+        """Run the callback of a user's timer, or the hook of the primitive that has set the alarm."""
+        if type(alarm.primitive) is Timer:
+            self._run_timer(alarm.primitive, alarm)
+        elif begin_hook(self._state, alarm.primitive, "rings"):
+            alarm.primitive._rings(alarm)
+
+    def _run_timer(self, timer: Timer, alarm: Alarm) -> None:
+        """Run the callback of a ``call_later``. That of a suspended object is put on hold until it is resumed."""
+        state = self._state
+        object_id = timer.object_id
+        if state.is_suspended(object_id):
+            alarm.deadline_ns = ON_HOLD_NS
+            state.timers.set(alarm)
+            return
+        state.touched[object_id] = None
+        self._notes.note_run(object_id, timer._name.rpartition(".")[2])
+        # The callback must not seem early to the call that has set the timer.
+        state.tick_until(object_id, timer._lead_ns)
+        with loop_for(state.objects.record(object_id)):
+            error = run(self._effects.own_context(), timer._rings, (alarm,))
+        if error is not None:
+            self._notes.report_background_error(object_id, timer._name, error)
+        state.tick(object_id)
+
+    def cancel_timers_of(self, object_id: int) -> None:
+        """Cancel the timers of an object that is gone, such as those that a failed constructor has set.
+
+        The timers would otherwise fire if the object's group survives.
+        """
+        if self._state.objects.group(object_id) is None:
+            return
+        for alarm in self._state.timers.live():
+            if type(alarm.primitive) is Timer and object_id_of(alarm) == object_id:
+                alarm.deadline_ns = None
+
+    def note_deletions(self, count: int) -> None:
+        """Record that ``count`` objects were deleted, and from time to time drop the alarms of deleted objects.
+
+        Those alarms would keep the deleted objects in memory. Finding them scans all timers, so with many timers the
+        scan runs only after many deletions.
+        """
+        state = self._state
+        self._n_deletions += count
+        if 0 < len(state.timers) <= _TIMERS_PER_DELETION * self._n_deletions:
+            self._n_deletions = 0
+            state.timers.reset([timer for timer in state.timers.live() if state.objects.group(object_id_of(timer))])
