@@ -160,7 +160,8 @@ def _until_s(timeout_s: float | None) -> float:
 def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ticket]:
     ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
     if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
-        from concoord_ray.ray_private.worker import TASKS, is_worker  # noqa: PLC0415
+        from concoord_ray.ray_private.running_task import TASKS  # noqa: PLC0415
+        from concoord_ray.ray_private.worker import is_worker  # noqa: PLC0415
 
         if is_worker():
             name_callers_by(TASKS)

@@ -16,7 +16,7 @@ from importlib.metadata import version
 from typing import TextIO
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
-from concoord_ray.ray_private.cluster import own_clusters
+from concoord_ray.ray_private.local_processes import own_clusters
 
 #: The module of each subcommand, in the order of ``--help``. A command imports only its own module: some work without
 #: Ray, which may not be installed.

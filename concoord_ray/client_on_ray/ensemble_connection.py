@@ -54,10 +54,10 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.callers import job_id_of
 from concoord_ray.protocol.commands import OWN, Command, ObjectInfo
 from concoord_ray.protocol.lineage import are_related
-from concoord_ray.ray_private.cluster import is_client_server
+from concoord_ray.ray_private.local_processes import is_client_server
+from concoord_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
+from concoord_ray.ray_private.running_task import TASKS
 from concoord_ray.ray_private.worker import (
-    TASKS,
-    OwnRefs,
     actor_class,
     address_for_child,
     connection_check,
@@ -65,7 +65,6 @@ from concoord_ray.ray_private.worker import (
     is_ray_client,
     is_worker,
     own_job,
-    own_refs,
 )
 from concoord_ray.ray_private.worker import worker_id as ray_worker_id
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport, gateway_index

@@ -13,7 +13,7 @@ from typing import Any
 
 import ray
 
-from concoord_ray.ray_private.worker import on_drop, on_end_unheld
+from concoord_ray.ray_private.ref_counts import on_drop, on_end_unheld
 from concoord_ray.roles.wire import WITH_RECEIPT
 
 #: Takes the error to which a ref has resolved, or None if it has a value.

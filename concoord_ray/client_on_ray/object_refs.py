@@ -30,7 +30,8 @@ from concoord_ray.client_on_ray.reference_counting import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
-from concoord_ray.ray_private.worker import OwnRefs, is_worker
+from concoord_ray.ray_private.refs_without_tasks import OwnRefs
+from concoord_ray.ray_private.worker import is_worker
 
 logger = logging.getLogger(__name__)
 

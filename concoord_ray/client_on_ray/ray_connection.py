@@ -14,7 +14,8 @@ from concoord_ray.cluster import run_plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import check_tls
-from concoord_ray.ray_private.cluster import cluster_address, own_clusters
+from concoord_ray.ray_private.cluster import cluster_address
+from concoord_ray.ray_private.local_processes import own_clusters
 
 _CONNECT_TIMEOUT_S = 5.0
 _RAY_CLIENT = "ray://"

@@ -26,7 +26,8 @@ from concoord_ray.cluster import gcs_notes
 from concoord_ray.errors import QuorumLost
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OWN, HandleRef, Keep, Keeping
-from concoord_ray.ray_private.worker import before_disconnect, counts_references, new_token, own_job, stays_in_job
+from concoord_ray.ray_private.ref_counts import counts_references, new_token, stays_in_job
+from concoord_ray.ray_private.worker import before_disconnect, own_job
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)

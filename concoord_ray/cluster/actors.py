@@ -38,13 +38,10 @@ from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.net.dialer import Backoff
 from concoord_ray.net.sockets import reserve
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, ordinal_of
-from concoord_ray.ray_private.cluster import (
-    draining_nodes,
-    session_directory,
-    without_advice_on_groups,
-    worker_ports,
-)
-from concoord_ray.ray_private.worker import StoredValue, store_for_owner
+from concoord_ray.ray_private.cluster import draining_nodes, session_directory, without_advice_on_groups
+from concoord_ray.ray_private.local_processes import worker_ports
+from concoord_ray.ray_private.refs_without_tasks import store_for_owner
+from concoord_ray.ray_private.worker import StoredValue
 from concoord_ray.roles.fail_stop import exit_broken
 from concoord_ray.roles.member_directory import (
     Boot,

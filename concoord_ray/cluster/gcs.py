@@ -44,7 +44,7 @@ from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Role, View, ordinal_of
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED, is_older
-from concoord_ray.ray_private.worker import records
+from concoord_ray.ray_private.key_value_store import records
 from concoord_ray.roles.member_directory import Directory, MemberReport
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from concoord_ray.ray_private.cluster import MonitorMode
-from concoord_ray.ray_private.worker import records
+from concoord_ray.ray_private.key_value_store import records
+from concoord_ray.ray_private.local_processes import MonitorMode
 
 if TYPE_CHECKING:
     pass

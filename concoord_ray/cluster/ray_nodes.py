@@ -17,11 +17,10 @@ from concoord_ray.ray_private.cluster import (
     ACCELERATOR_LABEL,
     GROUP_LABEL,
     HEAD_RESOURCE,
-    MonitorMode,
     draining_nodes,
     is_gcs_in_memory,
-    monitor_mode,
 )
+from concoord_ray.ray_private.local_processes import MonitorMode, monitor_mode
 from concoord_ray.ray_private.worker import is_ray_client
 
 if TYPE_CHECKING:

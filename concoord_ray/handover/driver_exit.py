@@ -26,7 +26,7 @@ from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConcoordError
 from concoord_ray.handover.desired_state import stop
 from concoord_ray.handover.flush import await_archive
-from concoord_ray.ray_private.cluster import has_started_gcs
+from concoord_ray.ray_private.local_processes import has_started_gcs
 from concoord_ray.ray_private.worker import is_ray_client, is_worker, worker_id
 
 logger = logging.getLogger(__name__)

@@ -1,8 +1,12 @@
 """Everything that the package assumes about Ray beyond its public interface. No other module relies on these things.
 
-``worker`` has what concerns one process: its connection, its tasks and its ObjectRefs. ``cluster`` has what concerns
-nodes, their processes, jobs and the GCS, ``actor_handles`` the handles of actors, and ``shutdown`` the end of a driver.
-``self_test`` tries each capability once, so that a user is told what is lost.
+- ``worker``: a process's connection to Ray, also by Ray Client. ``shutdown``: the end of a driver.
+- ``running_task``: which task a worker runs, and whether that has ended.
+- ``ref_counts``: Ray's counts of ObjectRefs. ``refs_without_tasks``: ObjectRefs that a process resolves itself.
+- ``actor_handles``: the handles of actors as bytes.
+- ``cluster``: nodes, jobs and the GCS. ``key_value_store``: the records in the GCS.
+- ``local_processes``: the raylets, the GCS and the autoscaler that run on this machine.
+- ``self_test`` tries each capability once, so that a user is told what is lost.
 
 The docstring of each function ends with "If Ray's internals change:", which says how it goes on without the private
 name: by public names, or by reporting that it cannot do the work. Elsewhere ruff refuses Ray's private modules
@@ -25,10 +29,10 @@ IN_TRIAL = ContextVar("IN_TRIAL", default=False)
 
 def find(module: str, path: str) -> Any:
     """Return the attribute of a module of Ray that has this dotted name. Raises ImportError or AttributeError."""
-    found: Any = importlib.import_module(module)
+    attribute: Any = importlib.import_module(module)
     for name in path.split("."):
-        found = getattr(found, name)
-    return found
+        attribute = getattr(attribute, name)
+    return attribute
 
 
 def signs_of_change() -> tuple[type[Exception], ...]:

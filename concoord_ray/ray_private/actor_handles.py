@@ -41,8 +41,10 @@ def handle_of(cluster: str, data: bytes) -> Any:
     If Ray's internals change: return None.
     """
     try:
-        is_here = cluster == cluster_of(own_job())
-        return find("ray.actor", "ActorHandle._deserialization_helper")(data, True) if is_here else None
+        if cluster != cluster_of(own_job()):
+            return None
+        is_weak = True
+        return find("ray.actor", "ActorHandle._deserialization_helper")(data, is_weak)
     except Exception as error:  # Ray fails to load the actor's class, which it drops when the job has ended.
         logger.info("the handle of an actor cannot be rebuilt: %r", error)
         return None

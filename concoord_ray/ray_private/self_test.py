@@ -1,6 +1,6 @@
 """Try each capability that rests on Ray's internals, and say what no longer holds for those that fail.
 
-The functions of ``worker`` and ``cluster`` fall back in silence, since most are on the path of a call. Instead each
+The other functions of this folder fall back in silence, since most are on the path of a call. Instead each
 registry runs ``find_losses`` once, on a thread, when it first starts. All processes of a cluster have the same Ray, so
 the result holds for them too.
 """
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import inspect
 import re
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -18,7 +17,16 @@ from typing import Any
 
 import ray
 
-from concoord_ray.ray_private import IN_TRIAL, cluster, find, worker
+from concoord_ray.ray_private import (
+    IN_TRIAL,
+    cluster,
+    find,
+    local_processes,
+    ref_counts,
+    refs_without_tasks,
+    running_task,
+    worker,
+)
 from concoord_ray.ray_private.shutdown import disconnecting_function
 
 #: The newest release of Ray that the tests have passed with.
@@ -28,17 +36,19 @@ NEWEST_TESTED = (2, 61)
 _PATIENCE_S = 30.0
 _POLL_S = 0.02
 #: These errors also come from a busy machine, or from a GCS that is away. A trial that raises one is repeated.
-_PASSING = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
+_TRANSIENT = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
 _ATTEMPTS = 6
 _RETRY_S = 10.0
 
 
 def untested_release() -> list[str]:
     """Return a text for the user if this Ray is newer than the tested ones, and else none."""
-    if tuple(map(int, re.findall(r"\d+", ray.__version__)[:2])) <= NEWEST_TESTED:
+    release = tuple(map(int, re.findall(r"\d+", ray.__version__)[:2]))
+    if release <= NEWEST_TESTED:
         return []
+    major, minor = NEWEST_TESTED
     text = (
-        f"Ray {ray.__version__} is newer than {NEWEST_TESTED[0]}.{NEWEST_TESTED[1]}, the newest that this concoord_ray "
+        f"Ray {ray.__version__} is newer than {major}.{minor}, the newest that this concoord_ray "
         f"was tested with. Anything that is found not to work is reported too. Update concoord_ray when you can."
     )
     return [text]
@@ -47,14 +57,15 @@ def untested_release() -> list[str]:
 def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
     """Return a text for the user for each capability that this Ray lacks. Call it on a thread of an async actor.
 
-    ``sees_autoscaler`` returns whether a process on the head has read the ``cluster.monitor_mode``.
+    ``sees_autoscaler`` returns whether a process on the head has read the ``local_processes.monitor_mode``.
     """
     trials = {**_TRIALS, (lambda: _eventually(sees_autoscaler)): _AUTOSCALER}
-    return [
-        f"With Ray {ray.__version__}, {lost} ({reason}). Update concoord_ray, or use a Ray that it was tested with."
-        for trial, lost in trials.items()
-        if (reason := _failure_of(trial))
-    ]
+    advice = "Update concoord_ray, or use a Ray that it was tested with."
+    losses = []
+    for trial, lost in trials.items():
+        if reason := _failure_of(trial):
+            losses.append(f"With Ray {ray.__version__}, {lost} ({reason}). {advice}")
+    return losses
 
 
 def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
@@ -63,7 +74,7 @@ def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
     try:
         return "" if trial() else "Ray's internals work in another way"
     except Exception as error:  # A changed Ray may raise anything.
-        if attempts > 1 and isinstance(error, _PASSING):
+        if attempts > 1 and isinstance(error, _TRANSIENT):
             time.sleep(_RETRY_S)
             return _failure_of(trial, attempts - 1)
         return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
@@ -72,19 +83,23 @@ def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
 
 
 def _eventually(holds: Callable[[], bool]) -> bool:
+    """Return whether a condition comes to hold within ``_PATIENCE_S``."""
     until_s = time.monotonic() + _PATIENCE_S
-    while not (is_so := holds()) and time.monotonic() < until_s:
+    while not holds():
+        if time.monotonic() >= until_s:
+            return False
         time.sleep(_POLL_S)
-    return is_so
+    return True
 
 
 def _sees_tasks_end() -> bool:
     """The main thread of an async actor runs no task, so it must look idle."""
 
     def look() -> tuple[bool, object]:
-        return worker.bottom_of_task(sys._current_frames().get(threading.main_thread().ident or 0))
+        return running_task.bottom_of_task(running_task.main_threads_frame())
 
-    return look()[0] and _eventually(lambda: look() == (True, None))
+    is_in_loop, _ = look()
+    return is_in_loop and _eventually(lambda: look() == (True, None))
 
 
 def _knows_this_worker() -> bool:
@@ -98,11 +113,12 @@ class _PickledProbe:
     is_counted = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        self.is_counted = worker.counts_references()
+        self.is_counted = ref_counts.counts_references()
         return int, ()
 
 
 def _counts_handles() -> bool:
+    """Try all that ``counts_references`` reads: the pickler's frames, and a variable of Ray that creates an actor."""
     ray.put(probe := _PickledProbe())
     knows_restarts = "max_restarts" in inspect.unwrap(find("ray.actor", "ActorClass._remote")).__code__.co_varnames
     return probe.is_counted and knows_restarts and worker.before_disconnect(lambda: None)
@@ -115,11 +131,11 @@ def _sees_ends() -> bool:
 
 def _hears_of_drops() -> bool:
     dropped = threading.Event()
-    return bool(worker.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
+    return bool(ref_counts.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
 
 
 def _makes_refs() -> bool:
-    refs = worker.OwnRefs()
+    refs = refs_without_tasks.OwnRefs()
     refs.bell().ring()
     ready = refs.ready("ready")
     return bool(ready.future().result(_PATIENCE_S) == "ready") and worker.before_disconnect(lambda: None)
@@ -135,7 +151,7 @@ def _stores_values() -> bool:
 
 def _finds_clusters() -> bool:
     address = ray.get_runtime_context().gcs_address
-    return bool(cluster.own_clusters() and cluster.cluster_address(address))
+    return bool(local_processes.own_clusters() and cluster.cluster_address(address))
 
 
 def _finds_directory() -> bool:
@@ -145,7 +161,7 @@ def _finds_directory() -> bool:
 
 
 def _finds_ports() -> bool:
-    return cluster.worker_ports(ray.get_runtime_context().get_node_id()) is not None
+    return local_processes.worker_ports(ray.get_runtime_context().get_node_id()) is not None
 
 
 def _knows_nodes() -> bool:
@@ -160,8 +176,10 @@ _AUTOSCALER = (
 #: Each trial, with what no longer holds if it fails. The gravest losses come first.
 _TRIALS: dict[Callable[[], object], str] = {
     _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
-    worker.process_title: "a task that is compiled to C, as by Cython, loses its locks and permits while it runs",
-    lambda: worker.task_attempt() >= 0: "a task that is retried in the same worker has the locks of its last attempt",
+    running_task.process_title: "a task that is compiled to C, as by Cython, loses its locks and permits while it runs",
+    lambda: (
+        running_task.task_attempt() >= 0
+    ): "a task that is retried in the same worker has the locks of its last attempt",
     disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
     _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",

@@ -42,7 +42,7 @@ PATIENCE_S = 10.0
 
 
 class Store:
-    """Implements ``ray_private.worker.Records`` in memory."""
+    """Implements ``ray_private.key_value_store.Records`` in memory."""
 
     def __init__(self) -> None:
         self.records: dict[str, bytes] = {}

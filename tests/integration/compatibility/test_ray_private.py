@@ -14,8 +14,16 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.client_on_ray.ensemble_connection import detach
 from concoord_ray.ray_private import cluster as of_cluster
-from concoord_ray.ray_private import self_test, shutdown, worker
-from concoord_ray.ray_private.worker import Records
+from concoord_ray.ray_private import (
+    key_value_store,
+    ref_counts,
+    refs_without_tasks,
+    running_task,
+    self_test,
+    shutdown,
+    worker,
+)
+from concoord_ray.ray_private.key_value_store import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.objects.test_object_lifetime import still_exists, use, weak_handle
@@ -32,7 +40,8 @@ import operator
 import ray
 
 from concoord_ray import ray_private
-from concoord_ray.ray_private import cluster, self_test, shutdown, worker
+from concoord_ray.ray_private import cluster, key_value_store, ref_counts, refs_without_tasks, running_task
+from concoord_ray.ray_private import self_test, shutdown, worker
 
 
 class Changed:
@@ -63,10 +72,11 @@ def find(module, path):
     return operator.attrgetter(path)(Changed(importlib.import_module(module)))
 
 
-worker.ray = Public()
-worker.find = cluster.find = self_test.find = shutdown.find = find
+worker.ray = refs_without_tasks.ray = Public()
+for changed in (cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker):
+    changed.find = find
 if how == "removed":
-    worker._LOOP = None
+    running_task._LOOP = None
 '''
 
 
@@ -128,14 +138,9 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
 @pytest.fixture(params=["removed", "signatures"])
 def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Callable[[], None]:
     """A function that changes Ray's private names in this process, until the test ends."""
-    for module, name in (
-        (worker, "ray"),
-        (worker, "find"),
-        (worker, "_LOOP"),
-        (of_cluster, "find"),
-        (self_test, "find"),
-        (shutdown, "find"),
-    ):
+    finding = (of_cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker)
+    others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"))
+    for module, name in (*others, *((module, "find") for module in finding)):
         monkeypatch.setattr(module, name, getattr(module, name))
     return lambda: exec(CHANGE, {"how": request.param})
 
@@ -187,7 +192,8 @@ def test_calls_work_without_the_private_names(change: Callable[[], None]) -> Non
         with lock:
             waiting = lock.acquire.remote(timeout=0.1)
             assert ray.get(waiting, timeout=60) is False
-        assert (worker.task_attempt(), of_cluster.draining_nodes(), worker.own_refs()) == (0, set(), None)
+        assert (running_task.task_attempt(), of_cluster.draining_nodes()) == (0, set())
+        assert refs_without_tasks.own_refs() is None
         assert of_cluster.cluster_address("auto") == "auto"
     finally:
         detach("default")
@@ -195,7 +201,7 @@ def test_calls_work_without_the_private_names(change: Callable[[], None]) -> Non
 
 def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
     """Before and after their value is known, and after their owner has dropped them."""
-    own = worker.own_refs()
+    own = refs_without_tasks.own_refs()
     assert own is not None
 
     @ray.remote
@@ -262,7 +268,7 @@ def test_the_worker_id_is_the_same_without_the_private_names(change: Callable[[]
 @pytest.mark.usefixtures("ensemble")
 def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(change: Callable[[], None]) -> None:
     change()
-    assert worker.new_token(lambda: None) is None
+    assert ref_counts.new_token(lambda: None) is None
     tally = Tally.remote()
     after = weak_handle(tally)
     assert ray.get(use.remote(tally), timeout=60) == 1
@@ -276,7 +282,7 @@ def test_an_object_given_to_a_task_is_never_deleted_without_reference_counts(cha
 
 @pytest.fixture
 def records() -> Iterator[Records]:
-    found = worker.records()
+    found = key_value_store.records()
     yield found
     for key in found.keys("test:"):
         found.delete(key)

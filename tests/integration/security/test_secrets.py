@@ -17,7 +17,7 @@ from concoord_ray.classic.private_files import users_token
 from concoord_ray.cluster.gcs import find_plan
 from concoord_ray.disk.vote_log import SEGMENT_PREFIX, read_segment
 from concoord_ray.paxos.messages import Accepted
-from concoord_ray.ray_private.cluster import own_clusters
+from concoord_ray.ray_private.local_processes import own_clusters
 from tests.integration.conftest import MakeEnsemble
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

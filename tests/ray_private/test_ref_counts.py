@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -11,7 +11,7 @@ import pytest
 import ray
 
 from concoord_ray.client_on_ray.gateway_refs import new_ref
-from concoord_ray.ray_private import worker
+from concoord_ray.ray_private import ref_counts
 
 
 class Ref:
@@ -26,7 +26,7 @@ class Ref:
             ref.drop = callback
             return True
 
-        monkeypatch.setattr(worker, "find", lambda *_: add if tells_of_drops else None)
+        monkeypatch.setattr(ref_counts, "find", lambda *_: add if tells_of_drops else None)
 
     def _on_completed(self, callback: Callable[[Any], None]) -> None:
         self.complete = callback
@@ -35,23 +35,11 @@ class Ref:
         return self.ready
 
 
-def test_a_task_without_a_python_frame_runs_while_the_process_has_its_title(monkeypatch: pytest.MonkeyPatch) -> None:
-    title, tasks = "ray::compiled", worker.WorkerTasks()
-    monkeypatch.setattr(worker, "find", lambda _, name: lambda: title if name == "getproctitle" else 0)
-    monkeypatch.setattr(worker, "bottom_of_task", lambda _: (True, None))
-    monkeypatch.setattr(ray, "get_runtime_context", lambda: SimpleNamespace(get_actor_id=lambda: None, get_task_id=str))
-    name = tasks.of_caller()
-    with ThreadPoolExecutor() as threads:
-        assert (tasks.is_running(name), threads.submit(tasks.of_caller).result(20)) == (True, name)
-    for title in ("ray::IDLE", "ray::compiled"):  # The next task of the same function is another.
-        assert not tasks.is_running(name), title
-
-
 def test_on_end_unheld_reports_the_error_that_ray_get_would_raise(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[BaseException | None] = []
     for result in (ray.exceptions.RayTaskError("call", "", KeyError("x")), ray.exceptions.ActorDiedError(), KeyError()):
         ref = Ref(monkeypatch)
-        worker.on_end_unheld(cast("Any", ref), told.append)
+        ref_counts.on_end_unheld(cast("Any", ref), told.append)
         ref.complete(result)
     assert isinstance(told[0], KeyError)
     assert isinstance(told[1], ray.exceptions.ActorDiedError)
