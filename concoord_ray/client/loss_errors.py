@@ -32,7 +32,7 @@ _RESTARTED = (
 )
 
 
-class _Stage(enum.Enum):
+class _LossStage(enum.Enum):
     """The stages of telling a caller what a recovery or a restart of the ensemble has taken from it.
 
     Exactly one call gets a SessionExpired for that::
@@ -54,7 +54,7 @@ class _Stage(enum.Enum):
     TELLING = enum.auto()
 
 
-NO_LOSS = _Stage.NONE  # Every call checks for it, and a global is quicker than an enum's attribute.
+NO_LOSS = _LossStage.NONE  # Every call checks for it, and a global is quicker than an enum's attribute.
 
 
 class LossNotice:
@@ -64,7 +64,7 @@ class LossNotice:
     """
 
     def __init__(self) -> None:
-        self.stage = _Stage.NONE
+        self.stage = _LossStage.NONE
         #: The id of the ensemble in which this process has had the loss; empty if it has had none.
         self.former_ensemble = ""
         #: After a restart, the session that this process had before it; otherwise ``OWN``.
@@ -72,15 +72,15 @@ class LossNotice:
 
     def expect(self, former: str, left_session: int, *, ensemble: str) -> None:
         """Note that this process has used the ensemble ``former``, and now uses ``ensemble``. Both are ids."""
-        if self.stage is not _Stage.NONE:  # The first loss is the one to report.
+        if self.stage is not _LossStage.NONE:  # The first loss is the one to report.
             return
         if is_recovery(former, ensemble):
             self.former_ensemble = former
-            self.stage = _Stage.UNTOLD
+            self.stage = _LossStage.UNTOLD
         elif former == ensemble and left_session != OWN:
             self.former_ensemble = former
             self.former_session = left_session
-            self.stage = _Stage.POSSIBLE
+            self.stage = _LossStage.POSSIBLE
 
     def leave_behind(self, session: int) -> None:
         """Keep the session that this process had when its ensemble went away, for the process's next client."""
@@ -90,24 +90,24 @@ class LossNotice:
     @property
     def is_possible(self) -> bool:
         """Whether it depends on ``ask_about_former_session`` if there is a loss."""
-        return self.stage is _Stage.POSSIBLE
+        return self.stage is _LossStage.POSSIBLE
 
     def is_for(self, call: PendingCall) -> bool:
         """Return whether this call gets the error. A proxy's ``repr`` would hide it from its caller."""
         is_method = type(call.command) is Call and call.command.method not in ("__repr__", "__str__")
-        return self.stage is _Stage.UNTOLD and is_method
+        return self.stage is _LossStage.UNTOLD and is_method
 
     def holds_back(self, call: PendingCall) -> bool:
         """Return whether a call must not be sent, since it gets the error or may yet."""
         # The tracker's own commands name their session. They go on, since the question is one of them.
-        return self.is_for(call) or (self.stage is _Stage.POSSIBLE and not call.session)
+        return self.is_for(call) or (self.stage is _LossStage.POSSIBLE and not call.session)
 
     def ask_about_former_session(self, session: int) -> PendingCall:
         """Return the read, to be sent in ``session``, whose answer says whether the former session held anything."""
 
         def answered(question: PendingCall) -> None:
             assert question.ending is not None
-            self.stage = _Stage.UNTOLD
+            self.stage = _LossStage.UNTOLD
             with contextlib.suppress(ConcoordError):  # Without an answer, it may have held something.
                 if not unpack(question.ending):
                     self._forget()
@@ -126,7 +126,7 @@ class LossNotice:
 
         def answered(question: PendingCall) -> None:
             assert question.ending is not None
-            self.stage = _Stage.UNTOLD  # If this caller is not told below, the next one is.
+            self.stage = _LossStage.UNTOLD  # If this caller is not told below, the next one is.
             try:
                 kept_until_ns = unpack(question.ending)
             except ConcoordError as error:
@@ -139,13 +139,13 @@ class LossNotice:
                 call.fail(expiry_error(call, text))
 
         call.state = DONE
-        self.stage = _Stage.TELLING
+        self.stage = _LossStage.TELLING
         question = PendingCall(KeptUntil(former), readonly=True)
         question.on_end = answered
         return question
 
     def _forget(self) -> None:
-        self.stage = _Stage.NONE
+        self.stage = _LossStage.NONE
         self.former_ensemble = ""
         self.former_session = OWN
 

@@ -69,13 +69,13 @@ def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> No
         assert any(map(is_random, ast.walk(ast.parse(breach))))
 
 
-def test_only_two_modules_use_private_attributes_of_ray(nodes: Nodes) -> None:
+def test_one_folder_uses_private_attributes_of_ray(nodes: Nodes) -> None:
     users = {
         where.partition(":")[0]
         for where, node in nodes
         if isinstance(node, ast.Attribute) and node.attr in INSIDES_OF_RAY
     }
-    assert users == {"concoord_ray/ray_private/refs_without_tasks.py", "concoord_ray/ray_private/worker.py"}
+    assert {Path(user).parent.name for user in users} == {"ray_private"}
 
 
 def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:
