@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.methods import static
+from concoord_ray.runtime.class_members import find_definition
 
 #: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
 _NEEDLESS = frozenset(
@@ -107,7 +107,7 @@ def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, An
 
 def check_methods(cls: type, methods: Iterable[str]) -> None:
     """Raise ConfigurationError if a class has methods that only a Ray actor can have."""
-    if inspect.iscoroutinefunction(static(cls.__mro__, "__init__")[1]):
+    if inspect.iscoroutinefunction(find_definition(cls.__mro__, "__init__")[1]):
         raise ConfigurationError(f"{cls.__name__}.__init__ cannot be async. Write def __init__(...).")
     if hasattr(cls, "__ray_shutdown__"):
         raise ConfigurationError(
@@ -115,7 +115,7 @@ def check_methods(cls: type, methods: Iterable[str]) -> None:
             f"concoord.delete(handle)."
         )
     for name in methods:
-        member = static(cls.__mro__, name)[1]
+        member = find_definition(cls.__mro__, name)[1]
         where = f"{cls.__name__}.{name}"
         function = getattr(member, "__func__", member)
         yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

@@ -8,18 +8,13 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
-from concoord_ray.pickling.code_versions import (
-    PYTHON,
-    found_at,
-    goes_by_value,
-    pin,
-    read_again,
-    required_packages,
-    version_of,
-)
+from concoord_ray.pickling.class_names import found_at
+from concoord_ray.pickling.code_versions import PYTHON, read_again, required_packages, version_of
+from concoord_ray.pickling.sent_by_value import goes_by_value, pin
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.commands import About, MethodFlag, encode_message
-from concoord_ray.runtime.methods import functions, method_flags
+from concoord_ray.runtime.class_members import functions_in
+from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
 
@@ -104,5 +99,5 @@ def _location_of(cls: type) -> str:
     try:
         return f"{inspect.getsourcefile(cls)}:{inspect.findsource(cls)[1] + 1}"
     except (OSError, TypeError):  # For example in a notebook or a Ray worker.
-        codes = [function.__code__ for member in vars(cls).values() for function in functions(member)]
+        codes = [function.__code__ for member in vars(cls).values() for function in functions_in(member)]
         return f"{codes[0].co_filename}:{codes[0].co_firstlineno}" if codes else ""

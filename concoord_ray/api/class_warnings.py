@@ -11,8 +11,9 @@ from weakref import WeakKeyDictionary, WeakSet
 from concoord_ray.api.ensemble import has_ray
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.cluster.environment import differing_libraries
-from concoord_ray.pickling.code_versions import found_at, required_packages
-from concoord_ray.pickling.constructor_arguments import differ
+from concoord_ray.pickling.class_names import found_at
+from concoord_ray.pickling.code_versions import required_packages
+from concoord_ray.pickling.constructor_arguments import texts_differ
 from concoord_ray.protocol.commands import Create, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
 
@@ -68,7 +69,7 @@ def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
     """Warn if an existing object was created with other arguments than those in ``texts``."""
     existing = {IDLE_TTL: "None", **info.given}
-    differing = [name for name, text in texts.items() if differ(existing.get(name, text), text)]
+    differing = [name for name, text in texts.items() if texts_differ(existing.get(name, text), text)]
     if differing:
         made = ", ".join(f"{name}={existing[name]}" for name in differing)
         ignored = ", ".join(f"{name}={texts[name]}" for name in differing)

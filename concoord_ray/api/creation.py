@@ -31,15 +31,15 @@ from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, c
 from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
-from concoord_ray.pickling.state import unloadable_variable
+from concoord_ray.pickling.trial_pickling import unloadable_variable
 from concoord_ray.pickling.values import check_ensemble, family_keys
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.ray_private.worker import own_job, own_process
+from concoord_ray.runtime.class_members import OnClass
 from concoord_ray.runtime.context import executing
-from concoord_ray.runtime.methods import OnClass
 from concoord_ray.runtime.typed import Family, Options
 
 if TYPE_CHECKING:

@@ -35,15 +35,13 @@ from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
 )
-from concoord_ray.pickling.code_versions import (
-    goes_by_value,
-    pin,
-    replicable,
-    sent_functions,
-)
+from concoord_ray.pickling.code_versions import sent_functions
+from concoord_ray.pickling.function_caches import make_replicable
+from concoord_ray.pickling.sent_by_value import goes_by_value, pin
 from concoord_ray.pickling.tracebacks import with_source
+from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
 from concoord_ray.runtime.context import executing
-from concoord_ray.runtime.methods import OnClass, check_names, functions, method_flags, static
+from concoord_ray.runtime.methods import check_names, method_flags
 from concoord_ray.runtime.typed import Options, Typed
 
 if TYPE_CHECKING:
@@ -98,8 +96,8 @@ class _Constructor(OnClass):
 
 def _has_only_new(cls: type) -> bool:
     """Return whether the author of a class has given it a ``__new__`` and no ``__init__``."""
-    init_owner, _ = static(cls.__mro__, "__init__")
-    new_owner, _ = static(cls.__mro__, "__new__")
+    init_owner, _ = find_definition(cls.__mro__, "__init__")
+    new_owner, _ = find_definition(cls.__mro__, "__new__")
     return init_owner is object and new_owner is not object
 
 
@@ -135,8 +133,8 @@ def _is_replicated(cls: type) -> bool:
 
 def _is_method(frame: FrameType, cls: type) -> bool:
     """Return whether a frame runs a method of ``cls``."""
-    member = static(cls.__mro__, frame.f_code.co_name)[1]
-    return any(function.__code__ is frame.f_code for function in functions(member))
+    member = find_definition(cls.__mro__, frame.f_code.co_name)[1]
+    return any(function.__code__ is frame.f_code for function in functions_in(member))
 
 
 class _Decorator(Protocol):
@@ -198,8 +196,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
             pin(decorated.__module__)
         check_class(decorated, determinism)
         for attribute, member in list(vars(decorated).items()):
-            if replicable(member) is not member:
-                setattr(decorated, attribute, replicable(member))
+            if make_replicable(member) is not member:
+                setattr(decorated, attribute, make_replicable(member))
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
             setattr(decorated, attribute, _Attribute(decorated, attribute, options, replicate))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]

@@ -27,9 +27,10 @@ from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, Literal, NamedTuple
 
 from concoord_ray.errors import ConfigurationError, NotDeterministic
-from concoord_ray.pickling.code_versions import is_installed
+from concoord_ray.pickling.sent_by_value import is_installed
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.methods import functions, guard_of, static
+from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.methods import guard_of
 
 logger = logging.getLogger(__name__)
 
@@ -172,7 +173,7 @@ def _bans() -> dict[int, _Ban]:
             for listed in names.replace("*", " ".join(getattr(namespace, "__all__", ()))).split():
                 name = listed.removeprefix("-")
                 mro = namespace.__mro__ if isinstance(namespace, type) else None
-                banned = static(mro, name)[1] if mro else getattr(namespace, name, None)
+                banned = find_definition(mro, name)[1] if mro else getattr(namespace, name, None)
                 if banned is os.environ:
                     bans.setdefault(id(banned), _Ban(rule, "os.environ", banned))
                 elif _does_something(banned):
@@ -216,7 +217,7 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
         try:
             if flags & MethodFlag.GUARDED:
                 scan.read(guard_of(getattr(cls, name)).function, cls)
-            scan.read(static(cls.__mro__, name)[1], cls)
+            scan.read(find_definition(cls.__mro__, name)[1], cls)
         except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
             logger.debug("%s could not be read", scan.method, exc_info=True)
     return list(scan.found.values())
@@ -236,7 +237,7 @@ class _ClassScan:
 
     def read(self, member: Any, cls: type | None) -> None:
         """Check the user's functions in ``member``. ``cls`` is the class that ``member`` belongs to, if known."""
-        for function in filter(self.is_users, functions(member)):
+        for function in filter(self.is_users, functions_in(member)):
             code = function.__code__
             if code in self._seen or len(self._seen) >= _MOST_FUNCTIONS:
                 continue
@@ -388,7 +389,7 @@ class _FunctionScan:
         else:
             cls = owner if isinstance(owner, type) else type(owner)
             mro = cls.__mro__
-        member = static(mro, name)[1]
+        member = find_definition(mro, name)[1]
         self._scan.read(member, cls)
         # Of an instance's attributes only the methods are known. It may have replaced the other ones of its class.
         return member if owner is cls or type(member) is FunctionType else None
@@ -411,7 +412,7 @@ class _FunctionScan:
             self._results[call] = _Self(Path, Path.__mro__)
         if isinstance(value, type):
             for name in ("__new__", "__init__"):
-                self._scan.read(static(value.__mro__, name)[1], value)
+                self._scan.read(find_definition(value.__mro__, name)[1], value)
         ban = self._scan.bans.get(id(value))
         if call is not None and ban and ban.what == "decimal.getcontext()":
             self._results[call] = _DECIMAL_CONTEXT

@@ -46,8 +46,8 @@ from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling import actor_handles
-from concoord_ray.pickling.code_versions import pin
 from concoord_ray.pickling.opaque_values import make_values_opaque
+from concoord_ray.pickling.sent_by_value import pin
 from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo

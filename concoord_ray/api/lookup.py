@@ -16,7 +16,8 @@ from concoord_ray.client_on_ray.ensemble_connection import ask, ask_any
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.protocol.commands import Command, ListObjects, Lookup, ObjectInfo
 from concoord_ray.protocol.reports import ListedObject
-from concoord_ray.runtime.methods import OnClass, method_flags
+from concoord_ray.runtime.class_members import OnClass
+from concoord_ray.runtime.methods import method_flags
 
 T = TypeVar("T")
 

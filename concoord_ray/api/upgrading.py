@@ -19,8 +19,10 @@ from concoord_ray.api.lookup import handle_of
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
+from concoord_ray.pickling.class_names import found_at
 from concoord_ray.pickling.class_resolution import package_of
-from concoord_ray.pickling.code_versions import OtherPython, found_at, pin
+from concoord_ray.pickling.code_versions import OtherPython
+from concoord_ray.pickling.sent_by_value import pin
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade

@@ -36,7 +36,7 @@ from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
-from concoord_ray.pickling.code_versions import pin
+from concoord_ray.pickling.sent_by_value import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
 from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.version_compatibility import addition_in

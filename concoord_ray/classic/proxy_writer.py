@@ -27,7 +27,8 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime import context, timer, typed
 from concoord_ray.runtime import methods as runtime_methods
-from concoord_ray.runtime.methods import OPERATORS, check_names, getter, method_flags
+from concoord_ray.runtime.class_members import getter_of
+from concoord_ray.runtime.methods import OPERATORS, check_names, method_flags
 from concoord_ray.runtime.safe_repr import annotations_of, text_of
 from concoord_ray.runtime.signatures import callers_signature
 
@@ -477,7 +478,7 @@ class _ProxyMethod:
     """One method of the class, to be written into the proxy."""
 
     def __init__(self, cls: type, name: str, names: _Names) -> None:
-        method = getter(getattr(cls, name))
+        method = getter_of(getattr(cls, name))
         self._cls = cls
         self._names = names
         self._doc = (inspect.getdoc(method) if method.__doc__ or name not in OPERATORS else "") or ""

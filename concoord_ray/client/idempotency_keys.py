@@ -13,7 +13,6 @@ from typing import Any
 
 from concoord_ray.errors import IdempotencyError
 from concoord_ray.pickling.actor_handles import is_actor_handle
-from concoord_ray.pickling.digest import TooTangled
 from concoord_ray.pickling.values import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
 from concoord_ray.runtime.methods import key_refusal
@@ -40,7 +39,7 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
 
     Raises IdempotencyError if the arguments have no fingerprint.
     """
-    from concoord_ray.pickling.comparing import Unreadable, fingerprint  # noqa: PLC0415  # It would slow a first call.
+    from concoord_ray.pickling.fingerprints import NoFingerprint, fingerprint  # noqa: PLC0415  # Slow to import.
 
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs
@@ -52,7 +51,7 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
             }
     try:
         return CallKey(str.__str__(key), fingerprint(arguments, _instead))
-    except (TooTangled, Unreadable) as error:
+    except NoFingerprint as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
             f"executed. With an idempotency key, pass them in a simpler form, for example with ids as references."

@@ -14,7 +14,8 @@ from concoord_ray.coroutines.compiler import compile_program
 from concoord_ray.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
 from concoord_ray.coroutines.source import AsyncSource, attached_source, has_async_code, read_source
 from concoord_ray.coroutines.syntax import Unsupported, own_nodes
-from concoord_ray.runtime.methods import can_suspend, functions, nested_code, without_additions
+from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
+from concoord_ray.runtime.methods import can_suspend
 
 #: The methods whose results must not be awaited, each with what it does.
 _OUTSIDE = {
@@ -34,7 +35,7 @@ def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list
     todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
     found: dict[FunctionType, None] = {}
     for member in todo:  # The loop appends to it.
-        for function in functions(member) if callable(member) or isinstance(member, (classmethod, property)) else ():
+        for function in functions_in(member) if callable(member) or isinstance(member, (classmethod, property)) else ():
             if function not in found and is_users(function):
                 found[function] = None
                 todo += (value for value in _named_by(function) if type(value) is FunctionType)

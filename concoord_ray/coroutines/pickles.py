@@ -19,7 +19,7 @@ from concoord_ray.coroutines.frames import Definition, arguments_of, has_begun
 from concoord_ray.coroutines.loop import LOOP
 from concoord_ray.coroutines.source import AsyncSource
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.methods import functions, nested_code
+from concoord_ray.runtime.class_members import functions_in, nested_code
 
 
 def reducer_of(value: Any) -> Callable[[Any], Any] | None:
@@ -130,7 +130,7 @@ def _installed_code(module: str, qualname: str) -> CodeType | None:
     for name in outer.split("."):
         found = getattr(found, name, None)
     name = qualname.rpartition(".")[2]
-    codes = [function.__code__ for function in functions(found)]
+    codes = [function.__code__ for function in functions_in(found)]
     if inner:
         codes = [nested for code in codes for nested in nested_code(code)]
     codes = [code for code in codes if code.co_name == name]

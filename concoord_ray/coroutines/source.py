@@ -17,7 +17,7 @@ from types import CodeType
 from typing import Any, NamedTuple
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.methods import nested_code
+from concoord_ray.runtime.class_members import nested_code
 
 #: Identifies the last constant of bytecode that has its lines attached: ``(MARK, ((line number, text), ...))``.
 MARK = "concoord source"

@@ -16,7 +16,7 @@ from types import FunctionType
 from concoord_ray.coroutines.frames import Definition, Frame
 from concoord_ray.coroutines.source import AsyncSource, attached_source
 from concoord_ray.coroutines.tasks import Tasks
-from concoord_ray.runtime.methods import nested_code
+from concoord_ray.runtime.class_members import nested_code
 
 _PRIVATE_NAME = re.compile(r"\b__\w*[^\W_]\b")
 

@@ -22,7 +22,8 @@ from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.execution_marker import MARKER
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.state_machine import StateMachine
 
 #: These packages write logs or scratch files, or start a program only to learn about the machine.

@@ -9,7 +9,7 @@ from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from concoord_ray.pickling.cloudpickle_private import global_names
-from concoord_ray.runtime.methods import nested_code
+from concoord_ray.runtime.class_members import nested_code
 
 #: Methods that change a list, set, dict or deque.
 _CHANGING = frozenset(

@@ -37,17 +37,8 @@ from concoord_ray.pickling.code_versions import Version, sent_version, set_versi
 from concoord_ray.pickling.enums import fill_enum, make_enum
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.set_layouts import order_constants
-from concoord_ray.pickling.values import (
-    IMPORTED,
-    KNOWN,
-    Finder,
-    Makers,
-    Placeholder,
-    Unpickler,
-    imported,
-    plain_arguments,
-    version_from,
-)
+from concoord_ray.pickling.unpickling import IMPORTED, KNOWN, Finder, Makers, Unpickler, import_name, version_from
+from concoord_ray.pickling.values import Placeholder, plain_arguments
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 
@@ -159,7 +150,7 @@ class ClassTable:
             if full_name in names:
                 self.replacements.append(names[full_name])
                 return names[full_name]
-        found = imported(module, name)
+        found = import_name(module, name)
         if is_of_library(module) and issubclass(type(found), type):
             self.imported[package_of(module)] = None
         return found
@@ -167,7 +158,7 @@ class ClassTable:
     def _named(self, full_name: str) -> list[Any]:
         """Return the group's classes with a full name, in order of preference."""
         named = [names[full_name] for names in self._names if full_name in names]
-        return [imported(*full_name.split(":"))] if not named and package_of(full_name) in self._installed else named
+        return [import_name(*full_name.split(":"))] if not named and package_of(full_name) in self._installed else named
 
     def _known(self, version: Version) -> Any:
         """Return the existing class to use for a version, or None if the class has to be created."""

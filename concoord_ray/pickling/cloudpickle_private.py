@@ -21,7 +21,7 @@ from typing import Any, ClassVar
 
 from cloudpickle import cloudpickle  # noqa: TID251
 
-# The functions that pickles call. An unpickler can replace them, see ``values.Makers``.
+# The functions that pickles call. An unpickler can replace them, see ``unpickling.Makers``.
 
 #: (module name) -> module
 import_module: Callable[[str], ModuleType] = cloudpickle.subimport
@@ -112,7 +112,7 @@ class ConvertingUnpickler(_Unpickler):
     """Python's slow unpickler, extended so that ``convert`` can replace each instance before anything hashes it."""
 
     def __init__(self, file: Any, finder: Any, convert: Callable[[Any], Any]) -> None:
-        """``finder`` is the ``values.Finder`` that looks up the classes and handles in the pickle."""
+        """``finder`` is the ``unpickling.Finder`` that looks up the classes and handles in the pickle."""
         super().__init__(file)
         vars(self).update(find_class=finder.find_class, persistent_load=finder.persistent_load)
         self._convert = convert

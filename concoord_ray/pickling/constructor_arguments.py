@@ -7,6 +7,7 @@ values, so it is only shown, and followed by a hash that is compared.
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 import reprlib
 from collections.abc import Callable
@@ -16,8 +17,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.pickling.actor_handles import is_actor_handle
-from concoord_ray.pickling.comparing import ExactWalk, Unreadable
-from concoord_ray.pickling.digest import TooTangled
+from concoord_ray.pickling.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.runtime.context import executing
@@ -50,7 +50,7 @@ def default_texts(cls: type) -> dict[str, str]:
     return _texts(bound.arguments, lambda _: None)
 
 
-def differ(stored: str, text: str) -> bool:
+def texts_differ(stored: str, text: str) -> bool:
     """Return whether two texts are of different values. Release 0.2.0 hashed long strings otherwise: those pass."""
     return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text) and "... (SHA-256 " not in stored
 
@@ -63,9 +63,9 @@ def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
         elif type(value) in PLAIN_TYPES and len(text := repr(value)) <= _LONGEST_TEXT:
             texts[name] = text
         else:
-            with contextlib.suppress(TooTangled, Unreadable):
-                digest = _EqualityWalk(info_of).hashed([value])[-6:].hex()
-                texts[name] = f"{_Shown().repr(value)[:_LONGEST_TEXT]} (hash {digest})"
+            with contextlib.suppress(NoFingerprint):
+                digest = _hash_of(value, info_of)
+                texts[name] = f"{_ArgumentRepr().repr(value)[:_LONGEST_TEXT]} (hash {digest})"
     return texts
 
 
@@ -73,7 +73,7 @@ def _handle_text(info: ObjectInfo) -> str:
     return f"<concoord handle {info.class_name} {f'#{info.object_id}' if info.name is None else repr(info.name)}>"
 
 
-class _Shown(reprlib.Repr):
+class _ArgumentRepr(reprlib.Repr):
     """On a replica, shows an object by its class: its repr may be another on the other replicas."""
 
     @override
@@ -82,23 +82,23 @@ class _Shown(reprlib.Repr):
         return ADDRESS.sub("", super().repr_instance(x, level)) if is_shown else f"<{type(x).__name__}>"
 
 
-class _EqualityWalk(ExactWalk):
-    """Takes 5.0 for 5, and leaves out a class's module, which is ``__main__`` in a script and another in its tasks."""
+def _hash_of(value: Any, info_of: InfoOf) -> str:
+    hasher = ExactHasher(_bare_name, normalize=functools.partial(_normalized, info_of))
+    return hasher.hashed([value])[-6:].hex()
 
-    def __init__(self, info_of: InfoOf) -> None:
-        super().__init__(lambda _: None)
-        self._info_of = info_of
 
-    @override
-    def hashed(self, value: Any) -> bytes:
-        if (info := self._info_of(value)) is not None:
-            value = _handle_text(info)
-        elif is_actor_handle(type(value)):
-            value = repr(value)
-        elif type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
-            value = value.replace(co_consts=own_constants(value))
-        return super().hashed(int(value) if type(value) is float and value.is_integer() else value)
+def _bare_name(cls: type) -> str:
+    """Return a class's name without its module, which is ``__main__`` in a script and another in its tasks."""
+    return qualified_name(cls).rpartition(".")[2]
 
-    @override
-    def _name(self, cls: type) -> str:
-        return super()._name(cls).rpartition(".")[2]
+
+def _normalized(info_of: InfoOf, value: Any) -> Any:
+    """Return the value to hash for a part of an argument: a text for a handle, and 5 for 5.0."""
+    info = info_of(value)
+    if info is not None:
+        return _handle_text(info)
+    if is_actor_handle(type(value)):
+        return repr(value)
+    if type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
+        return value.replace(co_consts=own_constants(value))
+    return int(value) if type(value) is float and value.is_integer() else value

@@ -20,8 +20,10 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.pickling.tracebacks import format_traceback
-from concoord_ray.pickling.values import decode, encode, rebuild_error, why_unreadable
+from concoord_ray.pickling.unpickling import why_unreadable
+from concoord_ray.pickling.values import encode, rebuild_error
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 

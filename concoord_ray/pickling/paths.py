@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.cloudpickle_private import has_class_id, slot_names
-from concoord_ray.pickling.code_versions import code_used_by, goes_by_value, sent_version, used_part
+from concoord_ray.pickling.code_versions import code_used_by, sent_version, used_part
+from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.safe_repr import identity, type_name
 
@@ -79,7 +80,7 @@ def _search(roots: list[Variable], culprit: Any) -> Iterator[tuple[Variable, str
         if parent is culprit:
             is_short = len(path) <= 2 * _SHOWN_CHARACTERS
             yield root, path if is_short else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
-        for accessor, part in parts_of(parent):
+        for accessor, part in references_of(parent):
             if identity(part) not in seen:
                 seen.add(identity(part))
                 todo.append((root, path + accessor, part))
@@ -90,7 +91,7 @@ def came_by_value(cls: type) -> bool:
     return sent_version(cls) is not None or has_class_id(cls)
 
 
-def parts_of(parent: Any) -> Iterator[tuple[str, Any]]:
+def references_of(parent: Any) -> Iterator[tuple[str, Any]]:
     """Yield (accessor, value) for all that an object refers to, such as (".jobs", []). Runs no user code."""
     kind = type(parent)
     if issubclass(kind, dict):

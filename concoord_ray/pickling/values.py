@@ -25,12 +25,11 @@ import pickle
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
-from operator import attrgetter
 from pkgutil import resolve_name
 from random import SystemRandom
-from types import CellType, CodeType, FunctionType, ModuleType, resolve_bases
+from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, NoReturn, TypeVar
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakKeyDictionary
 
 import cloudpickle
 import msgspec
@@ -39,16 +38,13 @@ from typing_extensions import override
 from concoord_ray.coroutines.source import has_source
 from concoord_ray.pickling import actor_handles, random_generators, thread_locks
 from concoord_ray.pickling.aliasing import reduce_cell, set_attributes, with_attributes
+from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
-    ConvertingUnpickler,
     copies_function,
-    fill_class,
     import_module,
     make_empty_class,
     make_empty_enum,
-    make_typevar,
-    pickled_name,
     reduce_typevar,
     reduce_with_file_name,
     with_bytecode,
@@ -57,45 +53,29 @@ from concoord_ray.pickling.cloudpickle_private import (
 from concoord_ray.pickling.code_versions import (
     HAS_LAZY_ANNOTATIONS,
     OF_ANNOTATIONS,
-    CommandCache,
     LruCache,
-    StateProperty,
     Version,
-    found_at,
-    goes_by_value,
-    is_compiled,
     is_dispatcher,
-    name_of,
-    reduce_cache,
-    reduce_dispatcher,
-    sent_version,
-    set_version,
     used_part,
     version_of,
 )
-from concoord_ray.pickling.enums import fill_enum, make_enum, reduce_member, with_members
+from concoord_ray.pickling.enums import reduce_member, with_members
+from concoord_ray.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.pickling.paths import where_used
-from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
+from concoord_ray.pickling.sent_by_value import goes_by_value, is_compiled
 from concoord_ray.pickling.tracebacks import with_source
-from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
-from concoord_ray.runtime.methods import without_additions
+from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 
 _PROTOCOL = 5
 #: The first byte of a pair in MessagePack. No pickle begins with it.
 _PAIR = 0x92
 _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
-#: The classes of a ``status()`` have no tags, and users may have stored one. Their modules now, by their earlier names.
-_MOVED = {
-    ("concoord_ray.cluster.members", "EnsembleStatus"): "concoord_ray.api.health",
-    ("concoord_ray.cluster.members", "MemberStatus"): "concoord_ray.api.health",
-    ("concoord_ray.protocol.results", "ExecutorLoad"): "concoord_ray.protocol.executor_results",
-    ("concoord_ray.protocol.results", "MethodTime"): "concoord_ray.protocol.executor_results",
-}
 
 
 class MissingCode(ImportError):
@@ -428,251 +408,6 @@ def _sentinel(name: str) -> object:
     return sentinel
 
 
-def imported(module: str, name: str = "") -> Any:
-    """Import a module and return it, or its attribute with the qualified ``name``. Raises MissingCode."""
-    try:
-        found = import_module(module)
-        return attrgetter(name)(found) if name else found
-    except (ImportError, AttributeError) as error:
-        what = f"{module}.{name}" if name else module
-        why = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
-        missing = MissingCode(
-            f"{what} cannot be imported on the replicas: {why}. Install it on their nodes, or name it in "
-            f"concoord.restart(runtime_env=...)",
-            name=module,
-        )
-        missing.what = what
-        missing.why = why
-        raise missing from error
-
-
-def why_unreadable(error: BaseException) -> str:
-    """Return sentences that say why a caller could not unpickle a value, given the error that unpickling raised."""
-    if type(error) is MissingCode:
-        return (
-            f"{error.what} cannot be imported in the caller: {error.why}. Install it where the caller runs, or add it "
-            f"to the caller's runtime_env."
-        )
-    return f"{type(error).__name__}: {text_of(error).rstrip('.')}."
-
-
-#: Replacements for functions that a pickle calls, by the module and name of the replaced function.
-Makers = Mapping[tuple[str, str], Callable[..., Any]]
-
-
-class Finder:
-    """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
-
-    ``resolve`` is called with the ensemble id and the id or ``ObjectInfo`` of each replicated object in the pickle, and
-    returns the value to use for that object. ``makers`` replace functions that the pickle calls.
-    """
-
-    def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
-        self._given = makers
-        self._resolve = resolve
-
-    @property
-    def _makers(self) -> Makers:
-        """The replacements for functions that a pickle calls. They are created on first use: most values need none."""
-        if callable(self._given):
-            self._given = self._given()
-        return self._given
-
-    def persistent_load(self, pid: Any) -> Any:
-        """Decode a ``pid`` from ``_ClassPickler.persistent_id``: an array's bytes, or a handle's ids to ``resolve``."""
-        if type(pid) is bytearray:
-            return pid
-        if self._resolve is None:
-            raise pickle.UnpicklingError("a handle is not allowed in this value")
-        return self._resolve(*pid)
-
-    def find_class(self, module: str, name: str) -> Any:
-        """Return the class or function that a pickle names, or its replacement from ``makers``."""
-        if name == tagged.__name__ and module == tagged.__module__:
-            return self._tagged
-        if name == import_module.__name__ and module == import_module.__module__:
-            return imported
-        find: Any = self._makers.get(IMPORTED, imported)
-        return self._makers.get((module, name)) or find(_MOVED.get((module, name), module), name)
-
-    def _tagged(self, tag: str, version: int) -> Any:
-        found = tagged(tag, version)
-        if found is _class_of:
-            return self._class_of
-        if found is _handle_of:
-            return self._resolve
-        return self._makers.get((found.__module__, found.__name__), found)
-
-    def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
-        known = self._makers[KNOWN](Version(*version))
-        if known is not None:
-            return known
-        return Unpickler(io.BytesIO(encoded() if callable(encoded) else encoded), self._makers, self._resolve).load()
-
-
-class Unpickler(pickle.Unpickler):
-    """Unpickles values with a ``Finder``."""
-
-    def __init__(
-        self,
-        file: io.BytesIO | io.RawIOBase | ChunkedReader,
-        makers: Makers | Callable[[], Makers],
-        resolve: Callable[[Any, Any], Any] | None = None,
-    ) -> None:
-        super().__init__(file)
-        self._finder = Finder(makers, resolve)
-
-    @override
-    def persistent_load(self, pid: Any) -> Any:
-        return self._finder.persistent_load(pid)
-
-    @override
-    def find_class(self, module: str, name: str) -> Any:
-        return self._finder.find_class(module, name)
-
-
-#: Key in ``Makers`` of the function that returns the class of a version, or None if there is none yet.
-KNOWN = ("", "known")
-#: Key in ``Makers`` of a function to call instead of ``imported``.
-IMPORTED = ("", "imported")
-
-
-def version_from(sent: Any) -> Version:
-    """Return the ``Version`` from the id that was pickled with a class.
-
-    A class that plain cloudpickle has pickled has only a random id, which gives a version without a name.
-    """
-    return Version(*sent) if type(sent) is tuple else Version(sent, "")
-
-
-class OwnTypes:
-    """Unpickles results, and replaces the classes in them by the caller's own classes.
-
-    Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
-    instance of that class, whatever its version is, provided that the value fits into its fields.
-
-    In a Ray worker, the classes of the driver's script cannot be looked up in any module. They are found by their
-    version, among the subclasses of their base class.
-    """
-
-    def __init__(self, more_makers: Callable[[], Makers] = dict) -> None:
-        self._more_makers = more_makers
-        #: The classes that earlier pickles have led to, by ``Version.id``. Finding one again would be slow.
-        self._found: dict[Any, type] = {}
-        #: Classes that were created here and do not have their attributes yet.
-        self._empty: dict[type, Version] = {}
-        #: The caller's classes whose fields differ from those of the received class, by full name.
-        self._edited: dict[str, type] = {}
-
-    def load(self, data: bytes, resolve: Callable[[Any, Any], Any]) -> Any:
-        """Unpickle a value. ``resolve`` is as for ``Finder``."""
-        result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
-        if not self._edited:
-            return result
-        return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
-
-    def _makers(self) -> Makers:
-        return {
-            **self._more_makers(),
-            KNOWN: self._known,
-            pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
-            pickled_name(make_empty_class): self._new_class,
-            pickled_name(make_empty_enum): self._new_enum,
-            pickled_name(make_typevar): self._new_typevar,
-            pickled_name(fill_class): self._fill,
-        }
-
-    def _known(self, version: Version) -> Any:
-        found = self._found.get(version.id)
-        if found is None:
-            found = self._if_alike(version, _named_class(*version.full_name.partition(":")[::2]))
-        return found
-
-    def _converted(self, value: Any) -> Any:
-        """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
-        version = sent_version(type(value))
-        own = None if version is None else self._edited.get(version.full_name)
-        converted = None if own is None else as_instance_of(own, value)
-        return value if converted is None else converted
-
-    def _if_alike(self, version: Version, own: Any) -> Any:
-        """Return the caller's class ``own`` if it has the same fields as the received class, or is an exception.
-
-        Otherwise record the class in ``_edited``, and return None.
-        """
-        if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
-            return own
-        if version.full_name:
-            self._edited[version.full_name] = own
-        return None
-
-    def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
-        version = version_from(sent)
-        module = namespace.get("__module__")
-        own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
-        own = _built.get(version.id) if own is None else own
-        if own is None:
-            return self._made(version, make_empty_class(meta, name, bases, namespace, None, extra))
-        self._found[version.id] = own
-        return own
-
-    def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
-        version = version_from(sent)
-        own = _own_class(version, module, qualname, bases)
-        if own is not None:
-            return own
-        return self._made(version, make_enum(bases, name, qualname, members, module, None, extra))
-
-    def _new_typevar(self, *args: Any) -> Any:
-        *rest, sent = args
-        module, _, name = version_from(sent).full_name.partition(":")
-        own = found_at(module, name)
-        return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
-
-    def _made(self, version: Version, cls: Any) -> Any:
-        self._empty[cls] = version
-        return cls
-
-    def _fill(self, cls: type, state: Any) -> type:
-        version = self._empty.pop(cls, None)
-        if version is not None:
-            members, slots = state
-            fill_class(cls, (fill_enum(cls, members), slots))
-            set_version(cls, version)
-            _built[version.id] = cls
-        return cls
-
-
-def _named_class(module: object, qualname: str) -> Any:
-    named = found_at(module, qualname)
-    return named if isinstance(named, type) and named.__module__ == module else None
-
-
-def _own_class(version: Version, module: object, qualname: str, bases: Any) -> Any:
-    """Return the class of this process that corresponds to a received class, or None if there is none."""
-    named = _named_class(module, qualname)
-    if named is not None and version.full_name:
-        return named
-    name = qualname.rpartition(".")[2]
-    same_name = [
-        each
-        for each in reversed(type.__subclasses__((*resolve_bases(bases), object)[0]))  # Newest first.
-        if each.__name__ == name and each.__module__ == module
-    ]
-    for each in same_name:
-        # A class defined in a function is not the one that the module defines under the same name.
-        is_another = "<locals>" in qualname and each.__qualname__ == name and found_at(module, name) is each
-        if version_of(each).id == version.id and not is_another:
-            return each
-    if named is not None:
-        return named
-    return next((each for each in same_name if version.full_name and name_of(each) == version.full_name), None)
-
-
-#: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.
-_built: WeakValueDictionary[Any, type] = WeakValueDictionary()
-
-
 def _is_plain(value: Any) -> bool:
     kind = type(value)
     return kind in PLAIN_TYPES or (kind is tuple and all(type(item) in PLAIN_TYPES for item in value))
@@ -742,11 +477,6 @@ def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | Non
     if not data:
         return (), {}
     return _decode_plain_arguments(data) if data[0] == _PAIR else None
-
-
-def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
-    """Decode a result in the caller's process. ``resolve`` makes a handle for each replicated object in it."""
-    return OwnTypes().load(data, resolve)
 
 
 def builtin_base(cls: type[BaseException]) -> Any:

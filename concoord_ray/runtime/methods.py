@@ -5,13 +5,14 @@ from __future__ import annotations
 import dis
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property, partial, partialmethod, wraps
+from functools import partial, wraps
 from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from concoord_ray.errors import ConfigurationError, IdempotencyError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo, Shape
 from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.typed import DirectMethod
@@ -53,82 +54,6 @@ OPERATORS = frozenset(
         *("index", "int", "iter", "len", "next", "reversed", "setitem"),
     )
 )
-
-
-class OnClass:
-    """A descriptor for an attribute, such as ``remote``, that ``@replicated`` adds to a class.
-
-    Replicas get the class without the added attribute. If the class's author defined an attribute of the same name,
-    instances and subclasses still see the author's attribute.
-    """
-
-    def __init__(self, cls: type, name: str) -> None:
-        self.name = name
-        #: A list with the author's attribute that this descriptor replaces; empty if the class had none.
-        self.covered = [member for key, member in without_additions(vars(cls)).items() if key == name]
-
-    def __get__(self, instance: Any, owner: type) -> Any:
-        return self.of_class(instance, owner)
-
-    def of_class(self, instance: Any, owner: type) -> Any:
-        """Return the value that the attribute would have if ``@replicated`` had not added this descriptor."""
-        mro = owner.__mro__
-        if not any(vars(base).get(self.name) is self for base in mro):
-            mro = instance.__mro__  # ``inspect`` passes the class as the instance.
-        at = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
-        for member in (*self.covered, *(vars(base)[self.name] for base in mro[at + 1 :] if self.name in vars(base))):
-            get = getattr(type(member), "__get__", None)
-            return member if get is None else get(member, instance, owner)
-        what = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
-        raise AttributeError(f"{what} has no attribute {self.name!r}")
-
-
-def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a class as its author wrote them, without those that ``@replicated`` has added."""
-    return {
-        name: own
-        for name, member in members.items()
-        for own in (member.covered if isinstance(member, OnClass) else [member])
-    }
-
-
-def static(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]:
-    """Return the first class in ``mro`` that defines ``name``, and the value in that class's ``__dict__``.
-
-    Return (None, None) if no class defines the name.
-    """
-    for base in mro:
-        for own in without_additions({name: vars(base)[name]}).values() if name in vars(base) else ():
-            return base, own
-    return None, None
-
-
-def functions(obj: Any) -> Iterator[FunctionType]:
-    """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
-    for _ in range(8):
-        if isinstance(obj, (staticmethod, classmethod, MethodType)):
-            obj = obj.__func__
-        elif isinstance(obj, property):
-            obj = obj.fget
-        elif isinstance(obj, (partial, partialmethod, cached_property)):
-            obj = obj.func
-        elif not issubclass(type(obj), (FunctionType, type)) and hasattr(obj, "__wrapped__"):
-            obj = obj.__wrapped__
-        else:
-            break
-    if isinstance(obj, FunctionType):
-        wrapped = vars(obj).get("__wrapped__")
-        if wrapped is not None and wrapped is not obj:
-            yield from functions(wrapped)
-        yield obj
-
-
-def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
-    yield code
-    for constant in code.co_consts:
-        if type(constant) is CodeType:
-            yield from nested_code(constant)
 
 
 def readonly(method: _F) -> _F:
@@ -367,14 +292,14 @@ class Guard(NamedTuple):
     def holds(self, instance: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Evaluate the guard for a call with these arguments."""
         if self.wanted is None:
-            return bool(completed(self.function(instance, *args, **kwargs)))
+            return bool(run_to_completion(self.function(instance, *args, **kwargs)))
         if not self.wanted:
-            return bool(completed(self.function(instance)))
+            return bool(run_to_completion(self.function(instance)))
         given = {**self.defaults, **dict(zip(self.parameters, args, strict=False)), **kwargs}
         missing = [name for name in self.wanted if name not in given]
         if missing:
             raise TypeError(f"the call lacks the argument {missing[0]!r}, which its guard needs")
-        return bool(completed(self.function(instance, **{name: given[name] for name in self.wanted})))
+        return bool(run_to_completion(self.function(instance, **{name: given[name] for name in self.wanted})))
 
 
 def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
@@ -400,7 +325,7 @@ def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
     )
 
 
-def completed(coroutine: Any) -> Any:
+def run_to_completion(coroutine: Any) -> Any:
     """Run a coroutine that never suspends, and return its result. Return any other value unchanged."""
     if type(coroutine) is not CoroutineType:
         return coroutine
@@ -440,9 +365,9 @@ def method_flags(cls: type) -> dict[str, int]:
             continue
         attribute = own_attribute(cls, name)
         flags = MethodFlag.ON_LOOP if has_async else MethodFlag.PLAIN
-        if getter(attribute) is not attribute:
+        if getter_of(attribute) is not attribute:
             flags |= MethodFlag.PROPERTY
-            attribute = getter(attribute)
+            attribute = getter_of(attribute)
         if not callable(attribute) or inspect.isclass(attribute):
             continue
         if _takes_command(attribute):
@@ -465,9 +390,9 @@ def method_flags(cls: type) -> dict[str, int]:
 
 
 def _functions_of(member: Any) -> Iterator[FunctionType]:
-    """Yield the ``functions`` of a class's member, and those in their closures: not every decorator uses ``wraps``."""
+    """Yield the functions in a class's member, and those in their closures: not every decorator uses ``wraps``."""
     if isinstance(member, (FunctionType, MethodType, partial)):
-        for function in functions(member):
+        for function in functions_in(member):
             yield function
             cells = (cell for cell in function.__closure__ or () if cell != CellType())
             yield from (cell.cell_contents for cell in cells if type(cell.cell_contents) is FunctionType)
@@ -493,22 +418,6 @@ def check_names(cls: type, methods: Mapping[str, int]) -> None:
                 f"{cls.__qualname__}.{name} could not be called: {name!r} is an attribute of every handle. Give the "
                 f"method another name, or, if only other methods call it, one that starts with _."
             )
-
-
-def own_attribute(cls: type, name: str) -> Any:
-    """Return the attribute ``name`` of a class, or None if it has none. Ignore what ``@replicated`` has added."""
-    added = inspect.getattr_static(cls, name, None)
-    try:
-        return added.of_class(None, cls) if isinstance(added, OnClass) else getattr(cls, name)
-    except AttributeError:  # Such as an abstract class's ``__abstractmethods__``.
-        return None
-
-
-def getter(attribute: Any) -> Any:
-    """Return the method behind a property, or the attribute itself if it is not a property."""
-    if isinstance(attribute, cached_property):
-        return attribute.func
-    return attribute.fget if isinstance(attribute, property) else attribute
 
 
 def with_command(

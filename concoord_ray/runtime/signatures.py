@@ -24,15 +24,8 @@ from concoord_ray.protocol.commands import (
     WaitParameters,
 )
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.methods import (
-    COMMAND,
-    getter,
-    in_caller_methods,
-    method_flags,
-    own_attribute,
-    static,
-    stored_shapes,
-)
+from concoord_ray.runtime.class_members import find_definition, getter_of, own_attribute
+from concoord_ray.runtime.methods import COMMAND, in_caller_methods, method_flags, stored_shapes
 from concoord_ray.runtime.safe_repr import read_signature
 
 _T = TypeVar("_T")
@@ -59,7 +52,9 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     if shipped is None:
         return methods, about
     flags, declared = _interface(shipped)
-    inherited = [name for name in flags if static(cls.__mro__, name)[0] is static(shipped.__mro__, name)[0]]
+    inherited = [
+        name for name in flags if find_definition(cls.__mro__, name)[0] is find_definition(shipped.__mro__, name)[0]
+    ]
 
     def updated(old: dict[str, _T], new: dict[str, _T]) -> dict[str, _T]:
         return {**old, **{name: new[name] for name in inherited if name in new}}
@@ -99,7 +94,7 @@ def _help_of(cls: type, name: str) -> Help:
 def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     """Return a method's signature without ``self`` and ``_concoord_command``, None if it has no signature."""
     try:
-        signature = read_signature(getter(own_attribute(cls, name)))
+        signature = read_signature(getter_of(own_attribute(cls, name)))
     except (TypeError, ValueError):  # A builtin.
         return None
     given = list(signature.parameters.values())

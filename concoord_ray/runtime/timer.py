@@ -11,7 +11,7 @@ from typing_extensions import override
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
-from concoord_ray.runtime.methods import completed
+from concoord_ray.runtime.methods import run_to_completion
 
 #: About 30 years. Deadlines have to fit into 64 bits of nanoseconds.
 LONGEST_DELAY_S = 1e9
@@ -55,7 +55,7 @@ class Timer(Primitive):
         mark(self.object_id, self._name)
         context = CallContext(effects, 0, 0, "", self.object_id)
         context.begin_user_code()
-        context.run(completed, (context.run(self._callback, self._args),))
+        context.run(run_to_completion, (context.run(self._callback, self._args),))
 
 
 @stored("call_later")

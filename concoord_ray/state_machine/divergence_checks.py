@@ -21,8 +21,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from concoord_ray.pickling.comparing import WHOLE, Sampler, WholeHasher
 from concoord_ray.pickling.state import named
+from concoord_ray.pickling.state_digests import WHOLE, Sampler, WholeHasher
 from concoord_ray.protocol.commands import (
     PLAIN_TYPES,
     Batch,
@@ -136,8 +136,8 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
         is_examined = object_id in batch.examines
         work = 0
         if is_examined:
-            hasher = WholeHasher(slot, partial(mark, object_id, "__getstate__", FaultKind.PICKLING))
-            states[object_id] = WHOLE, hasher.digest(record.instance, WHOLE)
+            hasher = WholeHasher(partial(mark, object_id, "__getstate__", FaultKind.PICKLING))
+            states[object_id] = WHOLE, hasher.digest(record.instance)
         elif object_id in budgets:
             states[object_id] = budgets[object_id], sampler.digest_of_state(record.instance, budgets[object_id])
             work = len(sampler.tokens)

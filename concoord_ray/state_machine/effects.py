@@ -11,7 +11,8 @@ from typing import Any
 
 from concoord_ray import coroutines
 from concoord_ray.config import Config
-from concoord_ray.pickling.state import by_identity, is_too_deep, named, size_of
+from concoord_ray.pickling.state import named
+from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import CallKey, FaultKind
 from concoord_ray.protocol.execution_marker import Marker, mark

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from concoord_ray.protocol.commands import REFUSED, Call
-from concoord_ray.runtime.context import CallContext, Effects, ReadOnlyEffects
+from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.execution_notes import ExecutionNotes

@@ -83,7 +83,8 @@ from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
-from concoord_ray.runtime.context import CallContext, ReadEffects, ReadOnlyEffects
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.read_only_effects import ReadEffects, ReadOnlyEffects
 from concoord_ray.runtime.stack_and_memory_limits import even_stack
 from concoord_ray.state_machine import divergence_checks, snapshot
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited

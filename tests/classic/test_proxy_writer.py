@@ -20,7 +20,8 @@ from concoord_ray.classic.proxy import OWN_DEFAULT, Proxy
 from concoord_ray.classic.proxy_writer import _check_harmless, find_harm, literal, proxy_source
 from concoord_ray.classic.user_classes import load_class, locate
 from concoord_ray.cli import main
-from concoord_ray.runtime.methods import getter, method_flags
+from concoord_ray.runtime.class_members import getter_of
+from concoord_ray.runtime.methods import method_flags
 from tests.classic.test_proxy import PATIENCE_S, serving
 from tests.classic.test_user_classes import TUTORIAL, folder
 from tests.cli.test_command_line import refusal
@@ -461,7 +462,7 @@ def test_a_proxy_has_the_signatures_and_docstrings_of_its_class(folder: Path) ->
     assert inspect.getdoc(odd) == "\"Quoted\", with a \\ in it,\nand more''' lines"
     assert inspect.getdoc(odd.lines) == 'One \x00 line.\n\n    indented\nlast "quoted"'
     for name in method_flags(load_class("odd.Odd")):
-        typing.get_type_hints(getter(getattr(odd, name)))
+        typing.get_type_hints(getter_of(getattr(odd, name)))
     assert not {"_private", "Nested", "__enter__", "__exit__"} & vars(odd).keys()
 
 

@@ -19,7 +19,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.objects import Map
-from concoord_ray.pickling import digest
+from concoord_ray.pickling import fingerprints
 from concoord_ray.protocol.commands import CallKey, ObjectInfo
 from tests.state_machine.log import Log, calling
 
@@ -70,7 +70,7 @@ PAYMENT = Payment(
 
 
 def test_arguments_that_cannot_be_compared_whole_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(digest, "_MAX_REPEATS", 1000)
+    monkeypatch.setattr(fingerprints, "_MAX_REPEATS", 1000)
     graph: list[list[Any]] = [[] for _ in range(20)]
     for node in graph:
         node.extend(graph)

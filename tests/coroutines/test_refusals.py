@@ -15,7 +15,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.errors import NotDeterministic
-from concoord_ray.pickling.state import size_of
+from concoord_ray.pickling.trial_pickling import size_of
 from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.state_machine import effects
 from tests.coroutines.restored import RebornLog

@@ -13,7 +13,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
 from concoord_ray.disk.snapshot_format import read_file
-from concoord_ray.pickling.values import decode
+from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import NOOP, CloseSession, Ended, Lookup
 from concoord_ray.protocol.family_keys import CONTAINS

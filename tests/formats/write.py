@@ -37,8 +37,8 @@ from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.actor_handles import ActorHandle
-from concoord_ray.pickling.code_versions import ship_by_value
 from concoord_ray.pickling.opaque_values import make_opaque
+from concoord_ray.pickling.sent_by_value import ship_by_value
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import (

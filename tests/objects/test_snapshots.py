@@ -18,7 +18,7 @@ from typing_extensions import override
 
 from concoord_ray import objects
 from concoord_ray.objects.work_queue import WorkQueue
-from concoord_ray.pickling.digest import digest
+from concoord_ray.pickling.code_digests import digest
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -35,7 +35,8 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.runtime.context import CallContext, Primitive, ReadOnlyEffects, entered
+from concoord_ray.runtime.context import CallContext, Primitive, entered
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import Answer
 from tests.runtime.test_guards import Buffer, Feeder

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import cloudpickle
 
-from concoord_ray.pickling import code_versions
+from concoord_ray.pickling import sent_by_value
 
 Load = Callable[..., types.ModuleType]
 
@@ -43,6 +43,6 @@ def loader() -> Iterator[Load]:
 
 def forget(name: str) -> None:
     """Forget how a package is sent, as in a new process."""
-    code_versions._pinned.discard(name)
-    if code_versions._by_value.pop(name, False):
+    sent_by_value._pinned.discard(name)
+    if sent_by_value._by_value.pop(name, False):
         cloudpickle.unregister_pickle_by_value(types.ModuleType(name))

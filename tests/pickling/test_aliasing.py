@@ -19,7 +19,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from concoord_ray.pickling.digest import digest
+from concoord_ray.pickling.code_digests import digest
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import calling, creation, error

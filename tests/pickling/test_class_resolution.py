@@ -9,7 +9,7 @@ import pytest
 
 from concoord_ray.api.creation import ReplicatedClass
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
-from concoord_ray.pickling import code_versions, values
+from concoord_ray.pickling import caller_classes, sent_by_value
 from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, Keep, Keeping, encode_message
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -154,7 +154,7 @@ def test_stored_values_get_the_classes_of_an_object_that_joins_them(client: Clie
     table = client.create(Map, {module.Key(1): "found"})
     if folder == "/somewhere":
         module = load(SECOND)
-    code_versions.pin(module.__name__)
+    sent_by_value.pin(module.__name__)
     create, get = creation(module.Service, Handle(table), name="a"), calling(table, "get", module.Key(1))
     forget(module.__name__)  # Replicas pin nothing.
     assert result(client.ask(get)) == "found"
@@ -199,7 +199,7 @@ def test_packages_count_as_installed_in_any_folder_that_an_installer_has_filled(
     (tmp_path / "lib-1.dist-info").mkdir()
     (tmp_path / "lib-1.dist-info" / "RECORD").write_text("lib/__init__.py,sha256=x,1\nsingle.py,,\n")
     files = ("lib/inner/part.py", "single.py", "app/__init__.py")
-    assert [code_versions.is_installed(str(tmp_path / file)) for file in files] == [True, True, False]
+    assert [sent_by_value.is_installed(str(tmp_path / file)) for file in files] == [True, True, False]
 
 
 # Objects that others store.
@@ -215,7 +215,7 @@ def drop_handles(client: Client) -> None:
 
 def stored(client: Client, table: int, key: Any) -> int:
     """Return the id in the handle that a map returns."""
-    return int(values.decode(client.ask(calling(table, "get", key)).payload, lambda _, info: info.object_id))
+    return int(caller_classes.decode(client.ask(calling(table, "get", key)).payload, lambda _, info: info.object_id))
 
 
 class _Log(RestoredLog):

@@ -14,9 +14,10 @@ import cloudpickle
 import msgspec
 import pytest
 
-from concoord_ray.pickling import values
+from concoord_ray.pickling import caller_classes, values
 from concoord_ray.pickling.bytecode import bind
-from concoord_ray.pickling.code_versions import replicable, required_packages, version_of
+from concoord_ray.pickling.code_versions import required_packages, version_of
+from concoord_ray.pickling.function_caches import make_replicable
 from concoord_ray.runtime.methods import readonly
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, Log, calling, error, no_handles, refused, result
@@ -432,7 +433,7 @@ def test_a_class_unknown_to_the_reader_is_built_once(load: Load) -> None:
     encoded = values.encode(module.Key("a"))
     del sys.modules[module.__name__].Key
     del module
-    first, second = (values.decode(encoded, no_handles) for _ in range(2))
+    first, second = (caller_classes.decode(encoded, no_handles) for _ in range(2))
     assert type(first) is type(second)
     assert first == second
 
@@ -670,7 +671,7 @@ def test_a_cache_that_is_restored_before_each_call_hits_as_pythons_does(load: Lo
 
 
 def test_a_replicated_cache_also_works_outside_of_any_call() -> None:
-    cached = replicable(functools.cache(lambda n: [n]))
+    cached = make_replicable(functools.cache(lambda n: [n]))
     assert (cached(1), cached.cache_clear(), cached.entries) == ([1], None, {})
 
 

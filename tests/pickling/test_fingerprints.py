@@ -20,7 +20,7 @@ import pandas as pd
 import pydantic
 import pytest
 
-from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, differ
+from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts, texts_differ
 from concoord_ray.protocol.commands import ObjectInfo
 from tests.client.test_idempotency_keys import MAP, PAYMENT, Item, Payment, fingerprint, nested
 
@@ -173,11 +173,11 @@ def test_a_replica_shows_an_object_by_its_class_alone(monkeypatch: pytest.Monkey
     ],
 )
 def test_the_texts_of_arguments_differ_exactly_if_their_values_do(first: Any, equal: Any, other: Any) -> None:
-    assert (differ(text(first), text(equal)), differ(text(first), text(other))) == (False, True)
+    assert (texts_differ(text(first), text(equal)), texts_differ(text(first), text(other))) == (False, True)
 
 
 def test_texts_are_found_for_defaults_and_without_a_signature_and_match_those_of_the_last_release() -> None:
     assert (default_texts(Quota), default_texts(dict)) == ({"plan": "5", "unit": "'s'"}, {})
     assert [*argument_texts(dict, (), {"a": 1}, lambda _: None)] == ["args", "kwargs"]
-    assert not differ("'xxx... (SHA-256 0123)", text("x" * 99))
-    assert not differ("<concoord handle Map #1 in 'default'>", text(MAP))
+    assert not texts_differ("'xxx... (SHA-256 0123)", text("x" * 99))
+    assert not texts_differ("<concoord handle Map #1 in 'default'>", text(MAP))

@@ -20,7 +20,7 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.objects.values import Map
 from concoord_ray.objects.work_queue import WorkQueue
-from concoord_ray.pickling import opaque_values, values
+from concoord_ray.pickling import caller_classes, opaque_values, values
 from concoord_ray.protocol.commands import Acknowledge, Delete, Shape, StoredParameter
 from concoord_ray.state_machine.tables.groups import FIRST_SEARCH
 from tests.pickling.releases import Load
@@ -354,7 +354,7 @@ def test_a_handle_in_an_opaque_value_keeps_its_object_alive() -> None:
         client.call(table, "set", key, opaque_values.make_opaque(Job(Handle(nameless(client, objects.Counter)))))
         drop_handles(client)
         client.send(Acknowledge(), (1, client.seq))
-    job = values.decode(client.ask(calling(table, "get", "kept")).payload, lambda _, info: info.object_id)
+    job = caller_classes.decode(client.ask(calling(table, "get", "kept")).payload, lambda _, info: info.object_id)
     assert client.call(job.payload, "increment") == 1
     assert len(client.log.machines[1].objects) <= 2 * FIRST_SEARCH + 3
     client.ask(Delete(table))

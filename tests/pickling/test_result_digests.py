@@ -13,7 +13,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from concoord_ray.pickling import comparing
+from concoord_ray.pickling import result_digests
 from tests.state_machine.test_divergence_checks import Model, faults
 
 
@@ -80,14 +80,14 @@ def test_an_equal_answer_is_no_fault(answered: Any, replayed: Any) -> None:
 
 
 def hashed(value: Any, seed: int = 0) -> bytes:
-    return comparing.ResultHasher(seed, ()).hashed(value)
+    return result_digests.ResultHasher(seed, ()).hashed(value)
 
 
 @pytest.mark.parametrize(("size", "seeds"), [(4, 6), (5, 3), (8, 3), (9, 2)])
 def test_seeds_share_out_the_objects_of_a_long_list_and_all_see_its_plain_rows(
     monkeypatch: pytest.MonkeyPatch, size: int, seeds: int
 ) -> None:
-    monkeypatch.setattr(comparing, "_RESULT_ITEMS", 4)
+    monkeypatch.setattr(result_digests, "_RESULT_ITEMS", 4)
     objects, plain = [lambda n: Model(n=n), lambda n: [{1: n}]], [str, lambda n: [n], lambda n: {"n": n}]
     rows: dict[Any, int] = dict.fromkeys(objects, seeds) | dict.fromkeys(plain, 6)
     for row, expected in rows.items():
@@ -98,8 +98,8 @@ def test_seeds_share_out_the_objects_of_a_long_list_and_all_see_its_plain_rows(
 
 
 def test_only_so_many_levels_and_unordered_entries_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comparing, "_RESULT_DEPTH", 2)
-    monkeypatch.setattr(comparing, "_RESULT_ENTRIES", 1)
+    monkeypatch.setattr(result_digests, "_RESULT_DEPTH", 2)
+    monkeypatch.setattr(result_digests, "_RESULT_ENTRIES", 1)
     counted = [({"a": {n}}, {n + 0.5}, {n, 9}) for n in (1, 2)]
     ignored = [({"a": {"b": {n}}}, {n + 0.5, 9.5}) for n in (1, 2)]
     assert all(hashed(one) != hashed(other) for one, other in zip(*counted, strict=True))
@@ -107,7 +107,7 @@ def test_only_so_many_levels_and_unordered_entries_count(monkeypatch: pytest.Mon
 
 
 def test_a_digest_names_the_versions_that_it_depends_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    hasher = comparing.ResultHasher(0, ())
+    hasher = result_digests.ResultHasher(0, ())
     hasher.hashed([date.min, Model(), pd.DataFrame({"a": [1]}), np.random.SeedSequence(1)])
     assert hasher.versions.items() >= {
         *(("python", str(sys.version_info.minor)), ("tests", "")),

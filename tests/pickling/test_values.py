@@ -15,7 +15,7 @@ import cloudpickle
 import pytest
 
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.pickling import code_versions, values
+from concoord_ray.pickling import caller_classes, sent_by_value, values
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.exceptions import RemoteTraceback, decode_exception, encode_exception
 from concoord_ray.pickling.values import encode_class
@@ -124,7 +124,7 @@ def test_exception_groups_keep_their_members() -> None:
 
 
 def test_exceptions_inside_values_keep_type_and_attributes() -> None:
-    (arrived,) = values.decode(values.encode([Custom(7, why="because")]), no_handles)
+    (arrived,) = caller_classes.decode(values.encode([Custom(7, why="because")]), no_handles)
     assert type(arrived) is Custom
     assert (str(arrived), arrived.code, arrived.why) == ("7: because", 7, "because")
 
@@ -144,7 +144,7 @@ def test_unpicklable_arguments_of_exceptions_are_sent_as_their_repr() -> None:
     "value", [None, 1, "s", b"b", (1, "a"), [1, [2]], {"k": {1, 2}}, (1, (2,)), 10**30, float("inf"), {Plain: 1}]
 )
 def test_values_survive_encoding(value: Any) -> None:
-    assert values.decode(values.encode(value), no_handles) == value
+    assert caller_classes.decode(values.encode(value), no_handles) == value
 
 
 def test_empty_arguments_take_no_bytes() -> None:
@@ -192,11 +192,11 @@ def shipped() -> Iterator[Callable[[str], Any]]:
         load("writer")
         encoded = values.encode(eval(expression, vars(sys.modules[name])))
         load("reader")
-        return values.decode(encoded, no_handles)
+        return caller_classes.decode(encoded, no_handles)
 
     yield ship
     del sys.modules[name]
-    code_versions._by_value.pop(name, None)
+    sent_by_value._by_value.pop(name, None)
     cloudpickle.unregister_pickle_by_value(types.ModuleType(name))
 
 
@@ -240,10 +240,10 @@ def test_only_uninstalled_modules_are_pickled_by_value(file: str | None, by_valu
     module.__file__ = file
     sys.modules[name] = module
     try:
-        code_versions.ship_by_value(name)
-        assert code_versions._by_value[name] is by_value
+        sent_by_value.ship_by_value(name)
+        assert sent_by_value._by_value[name] is by_value
     finally:
-        del sys.modules[name], code_versions._by_value[name]
+        del sys.modules[name], sent_by_value._by_value[name]
         if by_value:
             cloudpickle.unregister_pickle_by_value(module)
 
@@ -361,4 +361,4 @@ def test_an_open_file_is_refused_but_a_standard_stream_is_not(monkeypatch: pytes
         with pytest.raises(TypeError, match="open file"):
             values.encode([file])
         monkeypatch.setattr(sys, "stderr", file)
-        assert values.decode(values.encode([file]), no_handles) == [file]
+        assert caller_classes.decode(values.encode([file]), no_handles) == [file]

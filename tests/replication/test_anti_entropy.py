@@ -9,7 +9,7 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
-from concoord_ray.pickling.digest import in_turn
+from concoord_ray.pickling.sampled_walk import in_turn
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, StateCopy

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.pickling.digest import digest
+from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import when

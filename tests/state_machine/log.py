@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from concoord_ray.pickling import values
+from concoord_ray.pickling import caller_classes, values
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
 from concoord_ray.protocol.client_messages import Reply
@@ -46,7 +46,7 @@ def result(reply: Reply) -> Any:
     if reply.outcome == Outcome.PLAIN:
         return decode_plain(reply.payload)
     assert reply.outcome == Outcome.VALUE, describe(reply)
-    return values.decode(reply.payload, no_handles)
+    return caller_classes.decode(reply.payload, no_handles)
 
 
 def error(reply: Reply) -> BaseException:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Quarantined, ShutDown
 from concoord_ray.objects import Condition, Counter, Lock, PriorityQueue, Queue, RLock, RWLock, Semaphore, WorkQueue
-from concoord_ray.pickling import values
+from concoord_ray.pickling import caller_classes
 from concoord_ray.protocol.commands import (
     Batch,
     Call,
@@ -347,4 +347,4 @@ def test_a_handle_in_a_result_belongs_to_the_ensemble_that_the_state_has_moved_t
     moved.restore(log.machines[0].moved_to("anew"))
     moved.apply_batch(moved.next_slot, Batch(log.time_ns, log.time_ns, (client.entry(keyed("a", till, "itself")),)))
     payload = client.only(moved.take_applied().replies).payload
-    assert values.decode(payload, lambda ensemble, info: (ensemble, info.object_id)) == ("anew", till)
+    assert caller_classes.decode(payload, lambda ensemble, info: (ensemble, info.object_id)) == ("anew", till)

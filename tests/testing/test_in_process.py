@@ -22,7 +22,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.client_on_ray import ensemble_connection
-from concoord_ray.pickling.values import imported
+from concoord_ray.pickling.unpickling import import_name
 from concoord_ray.testing import LocalEnsemble, in_process, local
 from tests.package.test_documents import ROOT, TEXTS, blocks
 
@@ -217,7 +217,7 @@ def test_advance_raises_the_error_of_a_timer(concoord_local: LocalEnsemble) -> N
 def test_a_fault_that_needs_a_fault_record_stops_the_ensemble() -> None:
     class Missing:
         def __reduce__(self) -> Any:
-            return imported, ("no_such_module",)
+            return import_name, ("no_such_module",)
 
     with pytest.raises(concoord.ConcoordError, match=r"has stopped.*no_such_module"):
         concoord.Map[Any, int].remote().set(Missing(), 1)

@@ -20,7 +20,8 @@ from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_ver
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
-from concoord_ray.pickling.values import IMPORTED, Finder, Makers, MissingCode
+from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
+from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.family_records import Blueprint

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from concoord_ray.pickling.state import by_identity, check
+from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, Construct, Create, ObjectInfo
 from concoord_ray.runtime.context import UNPICKLING, CallContext
@@ -53,7 +53,7 @@ class Constructors:
             record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
         if command.idle_ttl_s is not None:
             record.instance.idle_ttl_s = command.idle_ttl_s
-        check(record.instance, by_identity(others))
+        check_picklable(record.instance, by_identity(others))
         if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
             record.code.check_variables(record.instance)
         record.code.shared.check(context, "__init__", self._objects.effects.time_ns)
@@ -160,6 +160,6 @@ def _construct_keyed(record: Record, context: CallContext, blueprint: Blueprint)
     with loop_for(record):
         record.instance = blueprint.construct(record.code.cls)
     if not blueprint.is_checked:
-        check(record.instance, by_identity(blueprint.shared))
+        check_picklable(record.instance, by_identity(blueprint.shared))
         record.code.check_variables(record.instance)
         blueprint.is_checked = True

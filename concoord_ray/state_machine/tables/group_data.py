@@ -42,36 +42,21 @@ from concoord_ray import coroutines
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
-from concoord_ray.pickling.code_versions import PYTHON, CommandCache, LruCache, OtherPython
+from concoord_ray.pickling.code_versions import PYTHON, LruCache, OtherPython
+from concoord_ray.pickling.function_caches import CommandCache
 from concoord_ray.pickling.set_layouts import SetRecorder, load_layouts
-from concoord_ray.pickling.state import (
-    DroppingPickler,
-    StatePickler,
-    failure,
-    fault_of,
-    is_too_deep,
-    reaches,
-    runs_to_restore,
-    size_of,
-)
-from concoord_ray.pickling.values import Makers, Unpickler
+from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
+from concoord_ray.pickling.trial_pickling import fault_of, is_too_deep, pickle_contains, size_of, snapshot_failure
+from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import (
-    Alarm,
-    CallContext,
-    Effects,
-    KeepsTimes,
-    Primitive,
-    ReadOnlyEffects,
-    Waiter,
-    entered,
-)
+from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, KeepsTimes, Primitive, Waiter, entered
 from concoord_ray.runtime.guards import GuardQueue
-from concoord_ray.runtime.methods import static
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
@@ -230,7 +215,7 @@ class _DataPickler(StatePickler):
         if kind is CodeType:
             return _supplied, ("bytecode", self._writer.bytecode.get(at, obj.co_name), PYTHON, marshal.dumps(obj))
         if kind is MethodType and type(obj.__func__) is FunctionType:
-            if static(type(obj.__self__).__mro__, obj.__name__)[1] is obj.__func__:
+            if find_definition(type(obj.__self__).__mro__, obj.__name__)[1] is obj.__func__:
                 return _bound, (obj.__self__, obj.__name__)
         elif issubclass(kind, (type, FunctionType)):
             return self._reduce_function_or_class(obj)
@@ -434,7 +419,7 @@ class _Sweeper(_OutOfOrder):
         """Sweep results of the caches that have this version. It is mostly enough to try them all at once."""
         items = list(entries.items())
         drops = partial(self._drops, is_in_code=is_in_code)
-        is_faulty = fault_of(items, self._records) or (is_in_code and reaches(items, self._writer.is_state))
+        is_faulty = fault_of(items, self._records) or (is_in_code and pickle_contains(items, self._writer.is_state))
         for key, _ in filter(drops, items) if is_faulty else ():
             del entries[key]
             for cache in () if version is None else self._writer.caches[version]:
@@ -444,7 +429,7 @@ class _Sweeper(_OutOfOrder):
     def _drops(self, value: Any, *, is_in_code: bool = False) -> bool:
         mark(self._output.object_id, "__getstate__", FaultKind.PICKLING)
         drops = (fault := fault_of([value], self._records)) is not None and not fault.is_depth
-        drops = drops or (is_in_code and reaches(value, self._writer.is_state))
+        drops = drops or (is_in_code and pickle_contains(value, self._writer.is_state))
         self.has_dropped |= drops
         return drops
 
@@ -494,7 +479,7 @@ class Writer:
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
-            raise failure(error, _instances(group), _timers(group, targets)) from error
+            raise snapshot_failure(error, _instances(group), _timers(group, targets)) from error
 
     def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
         """Return all that can be reached from the objects ``roots`` and from ``targets``.
@@ -610,7 +595,7 @@ class Writer:
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
-            raise failure(error, _instances(group)) from error
+            raise snapshot_failure(error, _instances(group)) from error
 
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
@@ -645,7 +630,7 @@ class Writer:
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
-            raise failure(error, _instances(user)) from error
+            raise snapshot_failure(error, _instances(user)) from error
 
     def _pickle_code(self, code: Code, is_of_group: Callable[[Any], bool], *, drops: bool) -> bytes:
         file = ChunkedBytes()

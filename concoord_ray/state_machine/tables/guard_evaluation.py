@@ -13,9 +13,10 @@ from typing import Any
 
 from concoord_ray.protocol.commands import Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.runtime.context import CallContext, ReadOnlyEffects, current, entered
+from concoord_ray.runtime.context import CallContext, current, entered
 from concoord_ray.runtime.guards import Ready
 from concoord_ray.runtime.methods import Guard, guard_of
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
-from concoord_ray.pickling.state import by_identity, check
+from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
 from concoord_ray.runtime.safe_repr import identity
@@ -114,7 +114,7 @@ class KeyedObjects:
         cls = family.code.cls
         instances = [record.instance for record in shared]
         blueprint = Blueprint(cls, args, kwargs, instances)
-        check(blueprint, by_identity(instances))
+        check_picklable(blueprint, by_identity(instances))
         infos = {identity(record.instance): record.info for record in shared}
         texts = default_texts(cls) | argument_texts(cls, args, kwargs, lambda argument: infos.get(identity(argument)))
         if IDLE_TTL in family.info.given:

@@ -17,7 +17,7 @@ from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Call, MethodFlag,
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
 from concoord_ray.runtime.context import CallContext, Waiter
-from concoord_ray.runtime.methods import OPERATORS, completed, no_method, with_command
+from concoord_ray.runtime.methods import OPERATORS, no_method, run_to_completion, with_command
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
@@ -210,7 +210,7 @@ def loop_for(record: Record | None) -> AbstractContextManager[None]:
 def _start_coroutine(coroutine: Any, flags: int, context: CallContext) -> Any:
     """Run the coroutine of an async method: to its end if the method is a read, and otherwise as a task."""
     if flags & _READONLY:
-        return completed(coroutine)
+        return run_to_completion(coroutine)
     return context.effects.tasks_of(context.object_id).call(coroutine, takes=bool(flags & _TAKES))
 
 

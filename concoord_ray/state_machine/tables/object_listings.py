@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from reprlib import Repr
 from typing import Any
 
-from concoord_ray.pickling.state import by_identity, size_of
+from concoord_ray.pickling.trial_pickling import by_identity, size_of
 from concoord_ray.protocol.callers import Creator, job_id_of
 from concoord_ray.protocol.commands import DescribeObject, ListObjects, encode_message
 from concoord_ray.protocol.execution_marker import mark

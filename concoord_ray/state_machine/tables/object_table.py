@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import Any, Protocol
 
 from concoord_ray.errors import StorageError
-from concoord_ray.pickling.digest import in_turn
+from concoord_ray.pickling.sampled_walk import in_turn
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.runtime.context import CallContext, Effects, entered

@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.pickling.comparing import ResultHasher
 from concoord_ray.pickling.exceptions import error_summary
+from concoord_ray.pickling.result_digests import ResultHasher
 from concoord_ray.protocol.commands import FaultKind, FaultRecord, Outcome, SlotDigests
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Group

@@ -15,8 +15,8 @@ from enum import Enum
 from itertools import islice
 from typing import Any
 
+from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import sent_version
-from concoord_ray.pickling.digest import digest
 from concoord_ray.runtime.context import CallContext
 
 #: The values are compared after this many calls of each method, and from then on at most once in the interval.

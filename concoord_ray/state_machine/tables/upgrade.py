@@ -21,10 +21,11 @@ from typing import Any, NoReturn
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling.state import by_identity, check
+from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import FaultKind, Upgrade
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, ReadOnlyEffects
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine.tables.answers import Answer, run
@@ -146,7 +147,7 @@ def _migrated(
             context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
             context.run(migrate, (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
-        check(instance, others)
+        check_picklable(instance, others)
     deleted = [loaded.instances.get(each) for each in rebuild.group.deleted]
     _check_timers((*loaded.targets, *migrating.alarms[n_alarms:]), deleted)
     return loaded

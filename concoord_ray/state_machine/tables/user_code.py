@@ -28,28 +28,21 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.pickling.bytecode import bind, variables_of
+from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.class_resolution import ClassTable, is_of_library, package_of
-from concoord_ray.pickling.code_versions import (
-    PYTHON,
-    CommandCache,
-    OtherPython,
-    StateProperty,
-    fields_of,
-    goes_by_value,
-    is_dispatcher,
-    name_of,
-    sent_version,
-    version_of,
-)
-from concoord_ray.pickling.digest import PLAIN, digest, is_iterator
+from concoord_ray.pickling.code_digests import digest
+from concoord_ray.pickling.code_versions import PYTHON, OtherPython, fields_of, is_dispatcher, sent_version, version_of
+from concoord_ray.pickling.function_caches import CommandCache, StateProperty
+from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.state import StatePickler
-from concoord_ray.pickling.values import Unpickler
+from concoord_ray.pickling.unpickling import Unpickler
+from concoord_ray.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.methods import functions, nested_code
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.signatures import with_shipped_methods
 from concoord_ray.state_machine.tables.shared_values import SharedValues
@@ -387,7 +380,7 @@ class Parts:
         if kind in _WRAPPERS:
             self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
         if issubclass(kind, (FunctionType, *_WRAPPERS)):
-            found = (each for each in functions(value) if goes_by_value(each) and not is_dispatcher(each))
+            found = (each for each in functions_in(value) if goes_by_value(each) and not is_dispatcher(each))
             self._functions += ((name, each) for each in found if self._is_new(identity(each)))
         elif kind is ModuleType and goes_by_value(value):
             self._containers += vars(value).keys(), vars(value).values()

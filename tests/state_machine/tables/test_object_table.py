@@ -11,7 +11,7 @@ import pytest
 
 from concoord_ray.client.pagination import list_all
 from concoord_ray.objects import Counter, Lock, Queue, Semaphore
-from concoord_ray.pickling import values
+from concoord_ray.pickling import caller_classes, values
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.values import encode_arguments
 from concoord_ray.protocol.callers import Creator, Scope
@@ -462,7 +462,7 @@ def test_a_replicated_object_in_a_result_becomes_a_handle(log: Log, client: Clie
     shelf, counter, queue = client.create(Shelf), client.create(Counter), client.create(Queue)
 
     def returned(reply: Reply) -> Any:
-        return values.decode(reply.payload, lambda _, info: info.object_id)
+        return caller_classes.decode(reply.payload, lambda _, info: info.object_id)
 
     assert returned(client.ask(calling(shelf, "keep", 5, Handle(counter)))) == shelf
     assert returned(client.ask(calling(shelf, "all"))) == [5, counter]
@@ -484,4 +484,4 @@ def test_a_deleted_object_that_is_still_stored_stays_a_handle_when_its_group_joi
     for machine in log.machines:
         reply = machine.read(client.again(-1, calling(keeper, "get")))
         assert reply is not None
-        assert values.decode(reply.payload, lambda _, info: info.object_id) == [deleted]
+        assert caller_classes.decode(reply.payload, lambda _, info: info.object_id) == [deleted]

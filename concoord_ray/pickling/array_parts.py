@@ -1,4 +1,4 @@
-"""Read the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch by what they mean, for digests.
+"""Take apart the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch, in order to hash them.
 
 The pickles of these values show how they lie in memory: strides, blocks, chunks, padding, whatever is under a missing
 item, and caches. All that differs between equal values, and may change in a snapshot or by a mere read. Their texts and
@@ -17,12 +17,15 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
-from concoord_ray.pickling.code_versions import CommandCache, LruCache
+from concoord_ray.pickling.code_versions import LruCache
+from concoord_ray.pickling.function_caches import CommandCache
+from concoord_ray.pickling.value_parts import Reader
 from concoord_ray.runtime.safe_repr import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.
 _NUMBERS = 64.0
 _COLUMNS = 1 / 32
+_PICKLING_METHODS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 
 
 class Items(NamedTuple):
@@ -43,6 +46,19 @@ def counts_as(cls: type) -> type:
     if name.startswith("numpy.") and issubclass(cls, number := sys.modules["numpy"].number):
         return cast(type, number)  # Its dtype says which. A pickle turns a ``longlong`` into an ``int64``.
     return LruCache if cls is CommandCache else cls  # A pickle turns the one into the other.
+
+
+def reader_of(cls: type, readers: dict[str, Reader]) -> Reader | None:
+    """Return the reader for a class or its nearest base. None if it has none, or a user's subclass pickles itself."""
+    pickling_packages: set[str] = set()
+    for base in counts_as(cls).__mro__:
+        package, _, in_package = type_name(base).partition(".")
+        key = f"{package}.{in_package.rpartition('.')[2]}" if in_package else f"builtins.{package}"
+        if key in readers:
+            return readers[key] if pickling_packages <= {package} else None
+        if not _PICKLING_METHODS.isdisjoint(vars(base)):
+            pickling_packages.add(package)
+    return None
 
 
 def _hashed(memory: Any) -> bytes:
@@ -271,7 +287,7 @@ def _polars_series(value: Any) -> list[Any]:
 
 #: The reader for each class and its subclasses, by the package and the name of the class. Versions of a package
 #: keep their classes in different modules.
-READERS: dict[str, Callable[[Any], list[Any]]] = {
+READERS: dict[str, Reader] = {
     "functools._lru_cache_wrapper": lambda cached: [cached.__wrapped__],
     "builtins.bytearray": _buffer,
     "array.array": _buffer,
@@ -291,5 +307,5 @@ READERS: dict[str, Callable[[Any], list[Any]]] = {
     "pyarrow.ChunkedArray": _arrow_array,
     "pyarrow.Scalar": lambda value: [sys.modules["pyarrow"].array([value], value.type)],
 }
-#: The readers for samples. The fingerprints of calls are stored, so they go on reading polars by its pickles.
-SAMPLE_READERS = {**READERS, "polars.DataFrame": _polars_frame, "polars.Series": _polars_series}
+#: The readers for states and results. Fingerprints are stored, so they go on reading polars by its pickles.
+REPLICA_READERS = {**READERS, "polars.DataFrame": _polars_frame, "polars.Series": _polars_series}

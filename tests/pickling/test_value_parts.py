@@ -24,16 +24,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from concoord_ray.pickling import comparing
-from concoord_ray.pickling.comparing import Sampler
+from concoord_ray.pickling import fingerprints
 from concoord_ray.pickling.state import StatePickler
-from concoord_ray.pickling.values import Unpickler
+from concoord_ray.pickling.state_digests import Sampler
+from concoord_ray.pickling.unpickling import Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
-from tests.pickling.test_digest import different
+from tests.pickling.test_code_digests import different
 
 
 def fingerprint(value: Any) -> bytes:
-    return comparing.fingerprint(value, lambda _: None)
+    return fingerprints.fingerprint(value, lambda _: None)
 
 
 def sampled(value: Any, budget: int = 100_000, seed: int = 1) -> bytes:

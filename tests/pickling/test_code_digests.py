@@ -32,7 +32,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from concoord_ray.objects import Condition, Lock, Queue
-from concoord_ray.pickling.digest import MAX_DEPTH, REACH, digest, spread
+from concoord_ray.pickling.code_digests import digest
+from concoord_ray.pickling.sampled_walk import spread
+from concoord_ray.pickling.value_parts import MAX_DEPTH, REACH
 from concoord_ray.runtime import stack_and_memory_limits
 from tests.state_machine.log import Client, Handle, Log, calling
 
@@ -321,7 +323,7 @@ def test_the_history_of_a_set_does_not_affect_its_digest() -> None:
 def test_digests_are_independent_of_hash_randomization() -> None:
     script = (
         "import enum, collections\n"
-        "from concoord_ray.pickling.digest import digest\n"
+        "from concoord_ray.pickling.code_digests import digest\n"
         "class Node:\n"
         "    def __init__(self, name): self.name, self.peers = name, set()\n"
         "nodes = [Node(f'n{i}') for i in range(6)]\n"

@@ -1,0 +1,165 @@
+"""Unpickle a result in a caller, with the caller's own classes in place of the copies that the replica has sent.
+
+That is why ``except MyError`` and ``isinstance(result, Order)`` work. ``class_resolution`` does the same for a replica.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable
+from types import resolve_bases
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+from concoord_ray.pickling import actor_handles
+from concoord_ray.pickling.class_names import found_at, name_of
+from concoord_ray.pickling.cloudpickle_private import (
+    ConvertingUnpickler,
+    fill_class,
+    make_empty_class,
+    make_empty_enum,
+    make_typevar,
+    pickled_name,
+)
+from concoord_ray.pickling.code_versions import (
+    Version,
+    sent_version,
+    set_version,
+    version_of,
+)
+from concoord_ray.pickling.enums import fill_enum, make_enum
+from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
+from concoord_ray.pickling.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
+
+
+class OwnTypes:
+    """Unpickles results, and replaces the classes in them by the caller's own classes.
+
+    Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
+    instance of that class, whatever its version is, provided that the value fits into its fields.
+
+    In a Ray worker, the classes of the driver's script cannot be looked up in any module. They are found by their
+    version, among the subclasses of their base class.
+    """
+
+    def __init__(self, more_makers: Callable[[], Makers] = dict) -> None:
+        self._more_makers = more_makers
+        #: The classes that earlier pickles have led to, by ``Version.id``. Finding one again would be slow.
+        self._found: dict[Any, type] = {}
+        #: Classes that were created here and do not have their attributes yet.
+        self._empty: dict[type, Version] = {}
+        #: The caller's classes whose fields differ from those of the received class, by full name.
+        self._edited: dict[str, type] = {}
+
+    def load(self, data: bytes, resolve: Callable[[Any, Any], Any]) -> Any:
+        """Unpickle a value. ``resolve`` is as for ``Finder``."""
+        result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
+        if not self._edited:
+            return result
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
+
+    def _makers(self) -> Makers:
+        return {
+            **self._more_makers(),
+            KNOWN: self._known,
+            pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
+            pickled_name(make_empty_class): self._new_class,
+            pickled_name(make_empty_enum): self._new_enum,
+            pickled_name(make_typevar): self._new_typevar,
+            pickled_name(fill_class): self._fill,
+        }
+
+    def _known(self, version: Version) -> Any:
+        found = self._found.get(version.id)
+        if found is None:
+            found = self._if_alike(version, _named_class(*version.full_name.partition(":")[::2]))
+        return found
+
+    def _converted(self, value: Any) -> Any:
+        """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
+        version = sent_version(type(value))
+        own = None if version is None else self._edited.get(version.full_name)
+        converted = None if own is None else as_instance_of(own, value)
+        return value if converted is None else converted
+
+    def _if_alike(self, version: Version, own: Any) -> Any:
+        """Return the caller's class ``own`` if it has the same fields as the received class, or is an exception.
+
+        Otherwise record the class in ``_edited``, and return None.
+        """
+        if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
+            return own
+        if version.full_name:
+            self._edited[version.full_name] = own
+        return None
+
+    def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
+        version = version_from(sent)
+        module = namespace.get("__module__")
+        own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
+        own = _built.get(version.id) if own is None else own
+        if own is None:
+            return self._made(version, make_empty_class(meta, name, bases, namespace, None, extra))
+        self._found[version.id] = own
+        return own
+
+    def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
+        version = version_from(sent)
+        own = _own_class(version, module, qualname, bases)
+        if own is not None:
+            return own
+        return self._made(version, make_enum(bases, name, qualname, members, module, None, extra))
+
+    def _new_typevar(self, *args: Any) -> Any:
+        *rest, sent = args
+        module, _, name = version_from(sent).full_name.partition(":")
+        own = found_at(module, name)
+        return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
+
+    def _made(self, version: Version, cls: Any) -> Any:
+        self._empty[cls] = version
+        return cls
+
+    def _fill(self, cls: type, state: Any) -> type:
+        version = self._empty.pop(cls, None)
+        if version is not None:
+            members, slots = state
+            fill_class(cls, (fill_enum(cls, members), slots))
+            set_version(cls, version)
+            _built[version.id] = cls
+        return cls
+
+
+def _named_class(module: object, qualname: str) -> Any:
+    named = found_at(module, qualname)
+    return named if isinstance(named, type) and named.__module__ == module else None
+
+
+def _own_class(version: Version, module: object, qualname: str, bases: Any) -> Any:
+    """Return the class of this process that corresponds to a received class, or None if there is none."""
+    named = _named_class(module, qualname)
+    if named is not None and version.full_name:
+        return named
+    name = qualname.rpartition(".")[2]
+    same_name = [
+        each
+        for each in reversed(type.__subclasses__((*resolve_bases(bases), object)[0]))  # Newest first.
+        if each.__name__ == name and each.__module__ == module
+    ]
+    for each in same_name:
+        # A class defined in a function is not the one that the module defines under the same name.
+        is_another = "<locals>" in qualname and each.__qualname__ == name and found_at(module, name) is each
+        if version_of(each).id == version.id and not is_another:
+            return each
+    if named is not None:
+        return named
+    return next((each for each in same_name if version.full_name and name_of(each) == version.full_name), None)
+
+
+#: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.
+_built: WeakValueDictionary[Any, type] = WeakValueDictionary()
+
+
+def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
+    """Decode a result in the caller's process. ``resolve`` makes a handle for each replicated object in it."""
+    return OwnTypes().load(data, resolve)

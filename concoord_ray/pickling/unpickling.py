@@ -1,0 +1,150 @@
+"""Unpickle what ``values`` has pickled, and let the reader choose the classes and objects that a pickle refers to.
+
+A replica chooses by ``class_resolution``, and a caller by ``caller_classes``.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Callable, Mapping
+from operator import attrgetter
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.pickling.cloudpickle_private import (
+    import_module,
+)
+from concoord_ray.pickling.code_versions import (
+    Version,
+)
+from concoord_ray.pickling.values import MissingCode, _class_of, _handle_of
+from concoord_ray.protocol.chunks import ChunkedReader
+from concoord_ray.protocol.tags import tagged
+from concoord_ray.runtime.safe_repr import text_of
+
+#: The classes of a ``status()`` have no tags, and users may have stored one. Their modules now, by their earlier names.
+_MOVED = {
+    ("concoord_ray.cluster.members", "EnsembleStatus"): "concoord_ray.api.health",
+    ("concoord_ray.cluster.members", "MemberStatus"): "concoord_ray.api.health",
+    ("concoord_ray.protocol.results", "ExecutorLoad"): "concoord_ray.protocol.executor_results",
+    ("concoord_ray.protocol.results", "MethodTime"): "concoord_ray.protocol.executor_results",
+}
+
+
+def import_name(module: str, name: str = "") -> Any:
+    """Import a module and return it, or its attribute with the qualified ``name``. Raises MissingCode."""
+    try:
+        found = import_module(module)
+        return attrgetter(name)(found) if name else found
+    except (ImportError, AttributeError) as error:
+        what = f"{module}.{name}" if name else module
+        why = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
+        missing = MissingCode(
+            f"{what} cannot be imported on the replicas: {why}. Install it on their nodes, or name it in "
+            f"concoord.restart(runtime_env=...)",
+            name=module,
+        )
+        missing.what = what
+        missing.why = why
+        raise missing from error
+
+
+def why_unreadable(error: BaseException) -> str:
+    """Return sentences that say why a caller could not unpickle a value, given the error that unpickling raised."""
+    if type(error) is MissingCode:
+        return (
+            f"{error.what} cannot be imported in the caller: {error.why}. Install it where the caller runs, or add it "
+            f"to the caller's runtime_env."
+        )
+    return f"{type(error).__name__}: {text_of(error).rstrip('.')}."
+
+
+#: Replacements for functions that a pickle calls, by the module and name of the replaced function.
+Makers = Mapping[tuple[str, str], Callable[..., Any]]
+
+
+class Finder:
+    """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
+
+    ``resolve`` is called with the ensemble id and the id or ``ObjectInfo`` of each replicated object in the pickle, and
+    returns the value to use for that object. ``makers`` replace functions that the pickle calls.
+    """
+
+    def __init__(self, makers: Makers | Callable[[], Makers], resolve: Callable[[Any, Any], Any] | None) -> None:
+        self._given = makers
+        self._resolve = resolve
+
+    @property
+    def _makers(self) -> Makers:
+        """The replacements for functions that a pickle calls. They are created on first use: most values need none."""
+        if callable(self._given):
+            self._given = self._given()
+        return self._given
+
+    def persistent_load(self, pid: Any) -> Any:
+        """Decode a ``pid`` from ``_ClassPickler.persistent_id``: an array's bytes, or a handle's ids to ``resolve``."""
+        if type(pid) is bytearray:
+            return pid
+        if self._resolve is None:
+            raise pickle.UnpicklingError("a handle is not allowed in this value")
+        return self._resolve(*pid)
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Return the class or function that a pickle names, or its replacement from ``makers``."""
+        if name == tagged.__name__ and module == tagged.__module__:
+            return self._tagged
+        if name == import_module.__name__ and module == import_module.__module__:
+            return import_name
+        find: Any = self._makers.get(IMPORTED, import_name)
+        return self._makers.get((module, name)) or find(_MOVED.get((module, name), module), name)
+
+    def _tagged(self, tag: str, version: int) -> Any:
+        found = tagged(tag, version)
+        if found is _class_of:
+            return self._class_of
+        if found is _handle_of:
+            return self._resolve
+        return self._makers.get((found.__module__, found.__name__), found)
+
+    def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
+        known = self._makers[KNOWN](Version(*version))
+        if known is not None:
+            return known
+        return Unpickler(io.BytesIO(encoded() if callable(encoded) else encoded), self._makers, self._resolve).load()
+
+
+class Unpickler(pickle.Unpickler):
+    """Unpickles values with a ``Finder``."""
+
+    def __init__(
+        self,
+        file: io.BytesIO | io.RawIOBase | ChunkedReader,
+        makers: Makers | Callable[[], Makers],
+        resolve: Callable[[Any, Any], Any] | None = None,
+    ) -> None:
+        super().__init__(file)
+        self._finder = Finder(makers, resolve)
+
+    @override
+    def persistent_load(self, pid: Any) -> Any:
+        return self._finder.persistent_load(pid)
+
+    @override
+    def find_class(self, module: str, name: str) -> Any:
+        return self._finder.find_class(module, name)
+
+
+#: Key in ``Makers`` of the function that returns the class of a version, or None if there is none yet.
+KNOWN = ("", "known")
+#: Key in ``Makers`` of a function to call instead of ``import_name``.
+IMPORTED = ("", "imported")
+
+
+def version_from(sent: Any) -> Version:
+    """Return the ``Version`` from the id that was pickled with a class.
+
+    A class that plain cloudpickle has pickled has only a random id, which gives a version without a name.
+    """
+    return Version(*sent) if type(sent) is tuple else Version(sent, "")

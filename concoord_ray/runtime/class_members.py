@@ -1,0 +1,101 @@
+"""Look up the members of a user's class as its author wrote them, and the functions and bytecode inside a member."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+from functools import cached_property, partial, partialmethod
+from types import CodeType, FunctionType, MethodType
+from typing import Any
+
+
+class OnClass:
+    """A descriptor for an attribute, such as ``remote``, that ``@replicated`` adds to a class.
+
+    Replicas get the class without the added attribute. If the class's author defined an attribute of the same name,
+    instances and subclasses still see the author's attribute.
+    """
+
+    def __init__(self, cls: type, name: str) -> None:
+        self.name = name
+        #: A list with the author's attribute that this descriptor replaces; empty if the class had none.
+        self.covered = [member for key, member in without_additions(vars(cls)).items() if key == name]
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        return self.of_class(instance, owner)
+
+    def of_class(self, instance: Any, owner: type) -> Any:
+        """Return the value that the attribute would have if ``@replicated`` had not added this descriptor."""
+        mro = owner.__mro__
+        if not any(vars(base).get(self.name) is self for base in mro):
+            mro = instance.__mro__  # ``inspect`` passes the class as the instance.
+        at = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
+        for member in (*self.covered, *(vars(base)[self.name] for base in mro[at + 1 :] if self.name in vars(base))):
+            get = getattr(type(member), "__get__", None)
+            return member if get is None else get(member, instance, owner)
+        what = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
+        raise AttributeError(f"{what} has no attribute {self.name!r}")
+
+
+def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a class as its author wrote them, without those that ``@replicated`` has added."""
+    return {
+        name: own
+        for name, member in members.items()
+        for own in (member.covered if isinstance(member, OnClass) else [member])
+    }
+
+
+def find_definition(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]:
+    """Return the first class in ``mro`` that defines ``name``, and the value in that class's ``__dict__``.
+
+    Return (None, None) if no class defines the name.
+    """
+    for base in mro:
+        for own in without_additions({name: vars(base)[name]}).values() if name in vars(base) else ():
+            return base, own
+    return None, None
+
+
+def functions_in(obj: Any) -> Iterator[FunctionType]:
+    """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
+    for _ in range(8):
+        if isinstance(obj, (staticmethod, classmethod, MethodType)):
+            obj = obj.__func__
+        elif isinstance(obj, property):
+            obj = obj.fget
+        elif isinstance(obj, (partial, partialmethod, cached_property)):
+            obj = obj.func
+        elif not issubclass(type(obj), (FunctionType, type)) and hasattr(obj, "__wrapped__"):
+            obj = obj.__wrapped__
+        else:
+            break
+    if isinstance(obj, FunctionType):
+        wrapped = vars(obj).get("__wrapped__")
+        if wrapped is not None and wrapped is not obj:
+            yield from functions_in(wrapped)
+        yield obj
+
+
+def nested_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield a function's bytecode, and that of all functions, lambdas and classes that are defined inside it."""
+    yield code
+    for constant in code.co_consts:
+        if type(constant) is CodeType:
+            yield from nested_code(constant)
+
+
+def own_attribute(cls: type, name: str) -> Any:
+    """Return the attribute ``name`` of a class, or None if it has none. Ignore what ``@replicated`` has added."""
+    added = inspect.getattr_static(cls, name, None)
+    try:
+        return added.of_class(None, cls) if isinstance(added, OnClass) else getattr(cls, name)
+    except AttributeError:  # Such as an abstract class's ``__abstractmethods__``.
+        return None
+
+
+def getter_of(attribute: Any) -> Any:
+    """Return the method behind a property, or the attribute itself if it is not a property."""
+    if isinstance(attribute, cached_property):
+        return attribute.func
+    return attribute.fget if isinstance(attribute, property) else attribute

@@ -1,0 +1,102 @@
+"""The ``Effects`` for code that may change nothing, such as a ``@readonly`` method or a guard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any, NoReturn
+
+from typing_extensions import override
+
+from concoord_ray.runtime.context import CallContext, Effects
+
+
+def _refusal(what: str) -> Callable[..., NoReturn]:
+    """Return a method for ``ReadOnlyEffects`` that always raises TypeError. ``what`` names the forbidden action."""
+
+    def refuse(self: ReadOnlyEffects, *_: object, **__: object) -> NoReturn:
+        self._refuse(what)
+
+    return refuse
+
+
+def _passed_on(name: str) -> Callable[..., Any]:
+    """Return a method for ``ReadOnlyEffects`` that changes nothing, and so asks the real effects."""
+    return lambda self, *args: getattr(self._effects, name)(*args)
+
+
+def _noted_clock(name: str) -> Any:
+    """Return a property for ``ReadOnlyEffects`` that reads a clock of the real effects, and sets ``saw_time``."""
+
+    def read(self: ReadOnlyEffects) -> Any:
+        self.saw_time = True
+        return getattr(self._effects, name)
+
+    return property(read)
+
+
+class ReadOnlyEffects(Effects):
+    """The effects for code that may change nothing, such as a ``@readonly`` method. Every change raises TypeError."""
+
+    changing = _refusal("acquire, release or wake")
+    next_token = _refusal("draw a token")
+    new_ids = _refusal("draw ids")
+    alarm = _refusal("set an alarm")
+    turn_off = _refusal("cancel a timer")
+    parked = _refusal("block")
+    settings_changed = has_idle_ttl = audit = _refusal("change its object")
+    waits = answer = _refusal("wake a waiting call")
+    tasks_of = schedule = run_callbacks = store_result = _refusal("wait, start a task or wake one")
+    granted = _refusal("be granted anything")
+    holds = _refusal("hold anything")
+    holds_no_more = released = _refusal("release anything")
+    time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
+    lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
+    describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
+    id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))
+
+    def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
+        self._effects = effects
+        self.is_in_log = is_in_log
+        self.on_user_code = effects.on_user_code
+        #: Whether the code has asked for the time.
+        self.saw_time = False
+
+    @override
+    def may_store(self) -> bool:
+        return self.is_in_log and self._effects.may_store()
+
+    @override
+    def seed(self, call: CallContext) -> bytes:
+        return self._effects.seed(call) if self.is_in_log else b""
+
+    @override
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+        return self._effects.take_output(call, data, is_stderr=is_stderr)
+
+    @override
+    def random(self) -> Random:
+        self._refuse("draw random numbers")
+
+    @override
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        return self._effects.open_opaque(object_id, opaque, for_good=False)
+
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")
+
+
+class NeedsLog(BaseException):
+    """Ends a read that has to store something. Its client sends the call again, as a command."""
+
+
+class ReadEffects(ReadOnlyEffects):
+    """The effects for a ``@readonly`` call outside the log."""
+
+    #: Whether NeedsLog was raised. The method may have caught it.
+    needs_log = False
+
+    @override
+    def may_store(self) -> bool:
+        self.needs_log = True
+        raise NeedsLog
