@@ -340,7 +340,7 @@ class ReplicaActor(RoleActor):
 
     async def _keep_waking(self) -> None:
         """Wake the controller when clients come to a guest's replica, since the owner has then released the archive."""
-        is_called = (await self._replica()).is_called
+        is_called = (await self._replica()).seeding.is_called
         while await is_called.wait():
             is_called.clear()
             try:
@@ -375,7 +375,7 @@ class ReplicaActor(RoleActor):
 
     async def expect_seed(self, after_manifest: int) -> None:
         """Have clients wait, because this run is getting its state, and is to claim the archive after this manifest."""
-        await (await self._replica()).expect_seed(after_manifest)
+        await (await self._replica()).seeding.expect(after_manifest)
 
     async def stop_serving(self) -> int:
         """Stop serving clients for good, and return the slot below which this replica may have answered calls."""

@@ -5,7 +5,7 @@ A follower that executes no faster than the leader would keep its lag for ever. 
 - **It skips ahead** to another replica's snapshot (``snapshot_transfer``), once it lags by clearly more than a snapshot
   takes. What remains is the work that the leader did meanwhile, which depends on the state's size and not on the log's.
 - **It asks the leader for a slower pace**, as MongoDB's flow control does. The leader's executor then pauses for a
-  share of the time (``roles.supervisor``), unless it is idle for that long anyway.
+  share of the time (``roles.executor_pace``), unless it is idle for that long anyway.
 
 The pauses that a follower may ask for are limited, and it earns new ones slowly. So a follower that is simply slower
 than the leader soon stops setting the pace. It then skips ahead again and again, which keeps the log from filling up.

@@ -82,14 +82,14 @@ def _delete_released_data(boot: Boot) -> None:
 class Archiver:
     """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
 
-    def __init__(self, messenger: Messenger, service: ReplicaCore, process: ProcessInfo) -> None:
+    def __init__(self, messenger: Messenger, core: ReplicaCore, process: ProcessInfo) -> None:
         boot = messenger.boot
         #: None unless this replica leads, or knows that the run is over. Other threads may read it.
         self.report: ArchiveReport | None = None
         self.writer = ChainWriter(run_info(boot), boot.config)
         self._chain = Chain(boot.config.archive, boot.name)
         self._messenger = messenger
-        self._service = service
+        self._core = core
         #: By activity, such as ``_LOG``: the task that is under way, and the error if the last request has failed.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._errors: dict[str, str] = {}
@@ -103,13 +103,13 @@ class Archiver:
         self._reported_manifest = b""
         #: When the archive was last known to lack nothing.
         self._complete_at_s = time.monotonic()
-        service.replica.truncation.archive_slot = 0
+        core.replica.truncation.archive_slot = 0
         if boot.config.storage and boot.data_name:
             self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
 
     def tick(self, now_s: float) -> None:
         """Begin the requests that are due."""
-        replica = self._service.replica
+        replica = self._core.replica
         writer = self.writer
         writer.has_stopped |= replica.is_ending and not writer.is_over
         if not (replica.is_leader or writer.is_over):
@@ -125,7 +125,7 @@ class Archiver:
                 self._begin(_LOG, self._look())
             elif _LOG not in self._tasks and writer.is_manifest_due(replica, now_s):
                 members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
-                clocks = time.time_ns(), self._service.clock.now_ns(time.monotonic())
+                clocks = time.time_ns(), self._core.clock.now_ns(time.monotonic())
                 self._begin(_LOG, self._append(writer.last, *writer.next_manifest(replica, members, now_s, *clocks)))
             writer.begin_snapshot(replica, now_s)
             if _CHECK not in self._tasks and writer.last and not replica.is_ending and writer.is_check_due(now_s):
@@ -175,7 +175,7 @@ class Archiver:
             result = await asyncio.to_thread(*call)
         except Exception as error:
             if activity not in self._errors:
-                calls = "" if self._service.replica.is_ending else " Calls go on."
+                calls = "" if self._core.replica.is_ending else " Calls go on."
                 self._log(f"{error} The {activity} is tried again.{calls}")
             self._errors[activity] = str(error)
             return error
@@ -203,12 +203,12 @@ class Archiver:
         before = writer.last
         self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
         writer.found(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
-        if not self._service.state.trials.failure:  # There is no release without a snapshot.
-            self._service.announcer.progress_at_s = writer.progress_at_s
-        if written is not None and writer.may_end(self._service.replica, now_s):
-            self._service.end(now_s)
+        if not self._core.state.trials.failure:  # There is no release without a snapshot.
+            self._core.announcer.progress_at_s = writer.progress_at_s
+        if written is not None and writer.may_end(self._core.replica, now_s):
+            self._core.end(now_s)
         if writer.is_over:
-            self._service.end(now_s)
+            self._core.end(now_s)
             self.redirect(self._messenger.peers.members())
             if not writer.is_released:
                 self._log(self._fenced())
@@ -220,7 +220,7 @@ class Archiver:
         self._tell(now_s)
 
     def _tell(self, now_s: float) -> None:
-        if self._service.replica.is_leader or self.writer.is_over:
+        if self._core.replica.is_leader or self.writer.is_over:
             self._update_report(now_s)
             self._messenger.tell_registries()
 
@@ -242,7 +242,7 @@ class Archiver:
         """Return whether this run is fenced, and has yet to save its last state, which a snapshot of ``slot`` is."""
         if self.writer.successor is None or self.writer.is_released or self._saved_to or _SAVING in self._tasks:
             return False
-        view = self._service.replica.view
+        view = self._core.replica.view
         return view.is_last and slot >= view.first_slot
 
     async def _save(self, snapshot: Snapshot) -> None:
@@ -271,12 +271,12 @@ class Archiver:
         self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
 
     def _update_report(self, now_s: float) -> None:
-        replica = self._service.replica
+        replica = self._core.replica
         writer = self.writer
         if not writer.is_behind(replica):
             self._complete_at_s = now_s
         elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:
-            self._complete_at_s = now_s - self._service.clock.age_s(since_ns, now_s)
+            self._complete_at_s = now_s - self._core.clock.age_s(since_ns, now_s)
         snapshot = None if writer.last is None else writer.last.snapshot
         activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)
         self.report = ArchiveReport(

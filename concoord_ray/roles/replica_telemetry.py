@@ -94,15 +94,15 @@ class ReplicaMonitor:
             elif type(message) is Busy:
                 self._meter.counts[metrics.REFUSALS, "Busy"] += 1
 
-    def executed(self, service: ReplicaCore, applied: Applied, now_s: float) -> None:
+    def executed(self, core: ReplicaCore, applied: Applied, now_s: float) -> None:
         """Record the metrics and events of executed slots. Call this before ``ReplicaCore.executed``."""
         if logger.isEnabledFor(logging.DEBUG):
-            _log_slots(service.replica, service.applied_slot, applied.next_slot)
+            _log_slots(core.replica, core.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
         is_stamped = applied.time_ns > self._time_ns
         self._time_ns = applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
-        is_own = self._leads and applied.next_slot > service.replica.leader.adopted_below
+        is_own = self._leads and applied.next_slot > core.replica.leader.adopted_below
         if applied.audited:
             self._audited(applied, is_own=is_own)
         if not is_own:
@@ -111,7 +111,7 @@ class ReplicaMonitor:
             return
         observed = self._meter.observed
         if is_stamped:
-            observed[metrics.COMMIT_DURATION].append(service.clock.age_s(applied.time_ns, now_s))
+            observed[metrics.COMMIT_DURATION].append(core.clock.age_s(applied.time_ns, now_s))
         if applied.waited_s:
             observed[metrics.WAIT_DURATION].extend(applied.waited_s)
         if applied.held_s:
@@ -121,18 +121,18 @@ class ReplicaMonitor:
         if applied.timer_errors:
             self._timers_raised(applied)
 
-    def check_clock(self, service: ReplicaCore, now_s: float, wall_ns: int) -> None:
+    def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
 
         The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
         """
-        replica = service.replica
+        replica = core.replica
         if self._jumps and now_s - self._jumps[0][0] > _JUMP_NOTED_S:
             self._jumps = self._jumps[1:]
-        if not replica.is_leader or service.applied_slot < replica.leader.adopted_below:
+        if not replica.is_leader or core.applied_slot < replica.leader.adopted_below:
             self._has_kept_time |= replica.election.leader not in (None, replica.me)
             return
-        offset_ns = wall_ns - service.clock.now_ns(now_s)
+        offset_ns = wall_ns - core.clock.now_ns(now_s)
         jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
         if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
             text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
@@ -166,15 +166,15 @@ class ReplicaMonitor:
                     log_event(EventKind.QUARANTINE, self._boot.name, str(each))
         self._quarantined = quarantined
 
-    def measure(self, service: ReplicaCore | None, memory: MemoryUse | None) -> Meter:
-        """Update the meter and return it. ``service`` is None until the replica knows its first view."""
+    def measure(self, core: ReplicaCore | None, memory: MemoryUse | None) -> Meter:
+        """Update the meter and return it. ``core`` is None until the replica knows its first view."""
         meter = self._meter
-        if service is None:
+        if core is None:
             return meter
         for outcome in Outcome:
             meter.counts[metrics.CALLS, _OUTCOMES.get(outcome, "returned")] += self._replies[outcome]
             self._replies[outcome] = 0
-        replica = service.replica
+        replica = core.replica
         gauges = {
             metrics.HAS_LEADER: self._leads or replica.election.leader is not None,
             metrics.IS_LEADER: self._leads,
@@ -182,7 +182,7 @@ class ReplicaMonitor:
             metrics.LOG_SIZE: replica.learner.log_bytes,
             metrics.LOG_LIMIT: self._boot.config.max_log_bytes,
             metrics.SNAPSHOT_SIZE: self.snapshot_bytes,
-            metrics.SESSIONS: len(service.leases),
+            metrics.SESSIONS: len(core.leases),
             metrics.WAITERS: self._waiters,
             metrics.QUARANTINED: len(self._quarantined),
         }
@@ -194,7 +194,7 @@ class ReplicaMonitor:
         meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
         if replica.is_leader:
             slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}
-            for index, slot in sorted((slots | {replica.me.index: service.applied_slot}).items()):
+            for index, slot in sorted((slots | {replica.me.index: core.applied_slot}).items()):
                 meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
         return meter
 

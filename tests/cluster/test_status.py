@@ -52,7 +52,7 @@ def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_star
     with members(replicas=2, heartbeat_interval_s=0.02, election_timeout_s=0.3) as ensemble:
         increment = calling(ensemble.create(Counter).object_id, "increment")
         until(lambda: not warnings(ensemble))
-        (index,) = (i for i in (0, 1) if not ensemble.roles[Role.REPLICA, i]._service.replica.is_leader)
+        (index,) = (i for i in (0, 1) if not ensemble.roles[Role.REPLICA, i]._core.replica.is_leader)
         with stopped_executor(ensemble, index):
             ensemble.client.call(increment)
             until(lambda: any(f"replica {index} is catching up" in each for each in warnings(ensemble)))
@@ -62,7 +62,7 @@ def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_star
         ensemble.stop(Role.REPLICA, index)
         monkeypatch.setattr(executor_process, "_PROGRAM", "import time; time.sleep(60)")
         ensemble.start(Role.REPLICA, index)
-        until(lambda: ensemble.roles[Role.REPLICA, index]._supervisor.stuck_slot is not None)
+        until(lambda: ensemble.roles[Role.REPLICA, index]._supervisor.status.stuck_slot is not None)
         assert warnings(ensemble) == (f"not at full strength without replica {index}.",)
 
 

@@ -276,7 +276,7 @@ def test_the_next_leader_has_the_output_of_a_reply_that_was_lost(monkeypatch: py
         leader = client.tracker.requests.leader
         assert leader is not None
         lost: list[Reply] = []
-        monkeypatch.setattr(here.roles[Role.REPLICA, leader]._service, "answer", lost.append)
+        monkeypatch.setattr(here.roles[Role.REPLICA, leader]._core, "answer", lost.append)
         saying = client.submit(calling(talker, "say", "once"))
         until(lambda: any(reply.output for reply in lost))
         here.stop(Role.REPLICA, leader)

@@ -103,7 +103,7 @@ def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read(
         until(lambda: min(here.applied_slots()) == max(here.applied_slots()))
         old = leader_of(here)
         reading = here.client.submit(calling(slow, "ponder", 6.0), readonly=True)
-        until(lambda: reading.done() or old._supervisor.executing)
+        until(lambda: reading.done() or old._supervisor.status.executing)
         assert here.client.call(calling(counter, "increment")) == 1  # The followers have executed it long before.
         pid = reading.result(PATIENCE_S)
         assert pid == old._supervisor._executor.pid
@@ -156,5 +156,5 @@ def test_the_thread_that_pyarrow_starts_is_no_reason_to_load_the_state_anew() ->
         for name, is_missed in (("jemalloc_bg_thd", False), ("a pool", True)):
             here.client.call(calling(threaded, "start", name))
             slot = max(here.applied_slots())
-            until(lambda: supervisor._next_slot >= slot and not supervisor._ahead_bytes)  # noqa: B023
-            assert supervisor._lacks_threads is is_missed
+            until(lambda: supervisor._next_slot >= slot and not supervisor.rollback._ahead_bytes)  # noqa: B023
+            assert supervisor._snapshots.fork_lacks_threads is is_missed

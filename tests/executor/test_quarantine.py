@@ -13,6 +13,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -316,11 +317,11 @@ def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Memb
     assert [call(here, counter, "increment") for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("victim", ["_executor", "_standby"])
+@pytest.mark.parametrize("victim", ["_executor", "rollback.standby"])
 def test_killing_an_executor_process_quarantines_nothing(here: Members, victim: str) -> None:
     counter, supervisor = here.create(Counter).object_id, here.roles[Role.REPLICA, 0]._supervisor
     for number in range(1, 4):
-        process = until(lambda: supervisor._standby and getattr(supervisor, victim))
+        process = until(lambda: supervisor.rollback.standby and attrgetter(victim)(supervisor))
         with contextlib.suppress(ProcessLookupError):  # The standby has just been renewed.
             os.kill(process.pid, signal.SIGKILL)
         until(lambda: not process.is_open)  # noqa: B023
@@ -651,7 +652,7 @@ def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollback
     with members(**QUICK) as here:
         keeper, bad = here.create(Keeper).object_id, here.create(Buggy).object_id
         supervisor = here.roles[Role.REPLICA, 0]._supervisor
-        until(lambda: supervisor._lacks_threads)
+        until(lambda: supervisor._snapshots.fork_lacks_threads)
         os.kill(supervisor._executor.pid, signal.SIGKILL)  # No snapshot has shown yet that it needs the threads.
         for total in (1, 3):
             assert call(here, keeper, "add") == total
@@ -668,12 +669,12 @@ def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollback
 @SLOW
 @pytest.mark.usefixtures("library")
 def test_a_leader_whose_forks_lack_threads_does_not_keep_the_log_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.roles.supervisor._STANDBY_LOG_BYTES", 1)
+    monkeypatch.setattr("concoord_ray.roles.rollback_point._STANDBY_LOG_BYTES", 1)
     with members(replicas=3, **QUICK) as here:
         pooled, bad = here.create(Buggy).object_id, here.create(Buggy).object_id
         assert call(here, pooled, "use_library", "pooled") == 1
         slot, supervisor = max(here.applied_slots()), here.roles[Role.REPLICA, leader_of(here)]._supervisor
-        until(lambda: supervisor._standby_slot >= slot)
+        until(lambda: supervisor.rollback.slot >= slot)
         with pytest.raises(Quarantined):
             call(here, bad, "add", "crash")
         assert call(here, pooled, "use_library", "pooled") == 2
@@ -685,7 +686,7 @@ def test_a_library_with_other_results_does_not_change_the_past(library: Library,
         user = here.create(Buggy).object_id
         assert call(here, user, "use_library", "scaled") == 3
         slot, roles = max(here.applied_slots()), [here.roles[Role.REPLICA, index] for index in range(3)]
-        until(lambda: all(role._service.replica.truncation.durable_slot >= slot for role in roles))
+        until(lambda: all(role._core.replica.truncation.durable_slot >= slot for role in roles))
         call(here, user, "add")
         library.release("Renamed")
         here.restart(Role.REPLICA)

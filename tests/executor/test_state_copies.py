@@ -138,7 +138,7 @@ def create(here: Members, *args: Any, name: str | None = None, **fields: Any) ->
 
 
 def log_of(here: Members, first_slot: int = 0) -> list[bytes]:
-    learner = here.roles[Role.REPLICA, leader_of(here)]._service.replica.learner
+    learner = here.roles[Role.REPLICA, leader_of(here)]._core.replica.learner
     return [each.value for each in learner.page(first_slot, 1 << 40)]
 
 
@@ -152,7 +152,7 @@ def await_checks(here: Members) -> None:
     """Wait until the calls so far are compared, and every replica has executed the copies that repair differences."""
 
     async def is_done() -> bool:
-        services = [each._service for key, each in here.roles.items() if key[0] is Role.REPLICA]
+        services = [each._core for key, each in here.roles.items() if key[0] is Role.REPLICA]
         # A follower forgets a difference as soon as it has made its own copy, which may be before the leader has.
         are_committed = all(service.anti_entropy.copies.first_own is None for service in services)
         are_at_rest = all(service.is_at_rest(time.monotonic()) for service in services)
@@ -261,7 +261,7 @@ def test_a_call_that_raises_only_in_a_state_that_differs_is_repaired_like_that_s
         call(here, pids, "confirm", call(here, pids, "take"))
         call(here, pids, "store")
         slot = max(here.applied_slots())
-        until(lambda: follower._standby_slot + len(follower._log) >= slot)
+        until(lambda: follower.rollback.slot + len(follower.rollback.log) >= slot)
     call(here, pids, "tell")
     until(lambda: copies_of(here, pids))
     assert RAISES_IN_REPLAY in caplog.text
@@ -313,7 +313,7 @@ def test_a_read_does_not_wait_for_the_copies_of_later_slots(monkeypatch: pytest.
     with members(**STEADY) as here, closing(here.another_client()) as reader:
         reader.call(calling(create(here), "count"))  # This opens its session.
         pids, role = create(here, by_state=True), here.roles[Role.REPLICA, 0]
-        supervisor, learner = role._supervisor, role._service.replica.learner
+        supervisor, learner = role._supervisor, role._core.replica.learner
         futures: list[Any] = []
 
         def submit_and_await_slot() -> None:
@@ -326,7 +326,7 @@ def test_a_read_does_not_wait_for_the_copies_of_later_slots(monkeypatch: pytest.
             patch.setattr(supervisor, "_next_job", lambda: None)
             submit_and_await_slot()
             read = reader.submit(calling(pids, "read"), readonly=True)
-            until(lambda: supervisor._reads)
+            until(lambda: supervisor._reads.waiting)
             for _ in range(2):
                 submit_and_await_slot()
         assert call(here, pids, "count") == 1
@@ -465,6 +465,6 @@ def test_what_the_leader_has_in_a_cache_or_a_class_attribute_stays_true(
             return told in (cls.pid, *cls.in_cache.__globals__["first_pid"].entries.values())
 
         until(is_repaired)
-        until(lambda: not follower._service.state.differs_at)
+        until(lambda: not follower._core.state.differs_at)
         assert caplog.text.count(" has differed between executions") == 1
         assert quarantined(two) == [set()] * 2

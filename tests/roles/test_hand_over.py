@@ -69,12 +69,14 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     until(lambda: pair.new.messenger.me in client.tracker.messenger.peers.members())
 
     release, leadership, began_s = pair.last(), client.tracker.requests.leadership, time.monotonic()
-    until(lambda: pair.green._run(pair.new.expect_seed(release.number)) or (leadership._progress_at_s or 0) > began_s)
+    until(
+        lambda: pair.green._run(pair.new.seeding.expect(release.number)) or (leadership._progress_at_s or 0) > began_s
+    )
     pair.green._run(pair.new.seed(open_snapshot(pair.chain.state(release)).moved_to(pair.green.ensemble, 1)))
     pair.claim(release)
-    progress_at_s = pair.new._progress_at_s
-    pair.green._run(pair.new.expect_seed(release.number))
-    assert pair.new._progress_at_s == progress_at_s  # Another replica may lead by now, and end sessions.
+    progress_at_s = pair.new.seeding._progress_at_s
+    pair.green._run(pair.new.seeding.expect(release.number))
+    assert pair.new.seeding._progress_at_s == progress_at_s  # Another replica may lead by now, and end sessions.
 
     monkeypatch.delattr(Supervisor, "restore")  # The state was loaded before the claim.
     pair.green.begin(release.next_slot)
@@ -98,4 +100,4 @@ def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pyte
     until(lambda: chain_writer._failed_uploads >= upload_policy._AWAITED_UPLOADS)
     progress_at_s, number = chain_writer.progress_at_s, pair.last().number
     until(lambda: pair.last().number > number + 2)
-    assert pair.old._service.announcer.progress_at_s == progress_at_s
+    assert pair.old._core.announcer.progress_at_s == progress_at_s

@@ -17,8 +17,10 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import NotLeader, Reply
 from concoord_ray.protocol.commands import NOOP, Outcome
 from concoord_ray.replication.replica_core import ReplicaCore
+from concoord_ray.roles.executor_pace import Pace
 from concoord_ray.roles.replica import ReplicaRole
-from concoord_ray.roles.slow_log import SlowLog
+from concoord_ray.roles.rollback_point import RollbackPoint
+from concoord_ray.roles.supervisor import ExecutorStatus
 from concoord_ray.roles.wire import decode
 from tests.support.roles import ENSEMBLE, NoDiscovery, boot, process_info
 
@@ -52,11 +54,13 @@ class FakeConnection:
 class FakeSupervisor:
     """Stands for the supervisor, and executes nothing."""
 
-    slow_log = SlowLog(Config().slow_method_s)
     is_idle = True
-    wants_snapshot = False
-    used_bytes = 0
-    fault = stuck_slot = None
+    fault = None
+
+    def __init__(self) -> None:
+        self.status = ExecutorStatus(Config().slow_method_s)
+        self.pace = Pace()
+        self.rollback = RollbackPoint()
 
     def execute(self, *_: object) -> None: ...
 
@@ -69,7 +73,7 @@ def replica() -> Any:
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
     core = Replica(role.messenger.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
-    role._service, role._supervisor, role._view = (
+    role._core, role._supervisor, role._view = (
         ReplicaCore(core, role._anti_entropy, Config(), now_s, bytes),
         FakeSupervisor(),
         view,
@@ -93,7 +97,7 @@ async def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> No
 
 async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     role = replica()
-    peers, replies, service = role.messenger.peers, role._replies, role._service
+    peers, replies, service = role.messenger.peers, role._replies, role._core
     old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
     peers.opened(old)
     old.has_room = False
@@ -110,28 +114,28 @@ async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
 async def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) -> None:
     """It does not tick, and so would never notice that nobody follows it."""
     role = replica()
-    core = role._service.replica
+    core = role._core.replica
     core.tick(core.election.deadline_s)
     pong = Pong(0, BOTTOM, core._quorum_check.round.nonce, 0)
 
     def answer_pings() -> None:
         for acceptor in ACCEPTORS:
-            role._service.receive_peer(acceptor, pong, time.monotonic())
+            role._core.receive_peer(acceptor, pong, time.monotonic())
 
     def promise() -> None:
         ballot = core.leader.ballot
         for acceptor in ACCEPTORS:
-            role._service.receive_peer(acceptor, P1b(0, ballot, ballot, 0, (), None, 0), time.monotonic())
+            role._core.receive_peer(acceptor, P1b(0, ballot, ballot, 0, (), None, 0), time.monotonic())
 
     steps = {"candidacy": [], "phase 1": [answer_pings], "leadership": [answer_pings, promise]}[began]
     for step in steps:
         step()
     assert core.is_leader is (began == "leadership")
-    role._displace(role._service, Member(Role.REPLICA, 0, 777))
+    role._displace(role._core, Member(Role.REPLICA, 0, 777))
     answer_pings()
     promise()
     role.tick(time.monotonic() + 1000.0)
     assert not core.is_leader
-    role._displace(role._service, role.messenger.me)
+    role._displace(role._core, role.messenger.me)
     core.tick(core.election.deadline_s)
     assert core.election.candidacy is Candidacy.CANDIDATE

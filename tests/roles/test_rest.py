@@ -15,7 +15,7 @@ from concoord_ray.paxos.messages import BOTTOM, Ballot, Decisions, Heartbeat, Me
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Request
 from concoord_ray.protocol.commands import NOOP, Entry
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.roles.replica import TICK_INTERVAL_S
+from concoord_ray.roles.replica_timers import TICK_INTERVAL_S
 from tests.roles.test_replica import ACCEPTORS, CLIENT, replica
 
 LEADER, BALLOT = Member(Role.REPLICA, 1, 7), Ballot(1, 1, 7)
@@ -27,13 +27,13 @@ SLACK_S = 0.0021
 
 def follower(now_s: float) -> Any:
     role = replica()
-    role._service.receive_peer(LEADER, HEARTBEAT, now_s)
+    role._core.receive_peer(LEADER, HEARTBEAT, now_s)
     return role
 
 
 def leader(now_s: float) -> Any:
     role = replica()
-    service, core = role._service, role._service.replica
+    service, core = role._core, role._core.replica
     core.tick(now_s + Config().election_timeout_s * 2)
     core.election.scout_at_s, nonce = now_s, core._quorum_check.round.nonce
     for acceptor in ACCEPTORS[:2]:
@@ -93,9 +93,9 @@ def test_a_rest_ends_when_something_is_due(due: str) -> None:
     def make(now_s: float) -> Any:
         role, in_ns = leader(now_s), 50_000_000
         if due == "lease":
-            role._service.executed(Applied(0, opened=[(5, in_ns)]), now_s)
+            role._core.executed(Applied(0, opened=[(5, in_ns)]), now_s)
         else:
-            role._service.executed(Applied(0, next_deadline_ns=in_ns), now_s)
+            role._core.executed(Applied(0, next_deadline_ns=in_ns), now_s)
         return role
 
     assert next_tick_s(make) == pytest.approx(0.05, abs=SLACK_S)

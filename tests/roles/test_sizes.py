@@ -87,12 +87,12 @@ def test_memory_and_disk_come_back_at_rest_also_from_an_object_with_cycles(tmp_p
 
     with members(storage=str(tmp_path)) as here:
         supervisor, table = here.roles[Role.REPLICA, 0]._supervisor, here.create(Map, name="large").object_id
-        before = until(lambda: supervisor.used_bytes)
+        before = until(lambda: supervisor.status.used_bytes)
         for key in range(600):
             here.client.call(calling(table, "set", key, os.urandom(100_000), ttl=3600))
-        until(lambda: any(each.size_bytes > 40 * MB for each in supervisor.sizes.largest))
+        until(lambda: any(each.size_bytes > 40 * MB for each in supervisor.status.sizes.largest))
         here.create(Map, name="later")
         full = on_disk()
         here.client.call(Delete(table))
-        until(lambda: supervisor.used_bytes < before + 20 * MB)
+        until(lambda: supervisor.status.used_bytes < before + 20 * MB)
         until(lambda: on_disk() < min(full // 3, 30 * MB))

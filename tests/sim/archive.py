@@ -190,7 +190,7 @@ class WatchedArchiver(Archiver):
         last, me = self.writer.last, self._messenger.me
         if last is not None and last != replace(self.stack.objects.chain[last.number - 1], log=b""):
             raise Broken(WritersKnowTheChain(), f"{me} goes on from a manifest {last.number} that is not the chain's")
-        if last is not None and last.owner.run_id == _RIVAL and self._service.is_serving:
+        if last is not None and last.owner.run_id == _RIVAL and self._core.is_serving:
             raise Broken(FencedRunsStop(), f"{me} has seen manifest {last.number} of the rival, and serves")
 
     def _tell(self, now_s: float) -> None:

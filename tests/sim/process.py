@@ -35,7 +35,7 @@ from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
 from concoord_ray.replication import trial_snapshots
-from concoord_ray.roles import archiver, log_writer, replica, supervisor
+from concoord_ray.roles import archiver, log_writer, rollback_point, snapshot_requests
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch
@@ -477,11 +477,11 @@ _TIMES = (
     (archiver, "_FENCED_RETRY_S", 0.2),
     (upload_policy, "_UPLOAD_RETRY_S", 0.3),
     (upload_policy, "_UPLOAD_BACKOFF", (1,)),
-    (supervisor, "_STANDBY_AGE_S", 0.3),
+    (rollback_point, "_STANDBY_AGE_S", 0.3),
     (connection, "HANDSHAKE_TIMEOUT_S", 0.5),
     (gateway, "_RETIRE_AFTER_S", 1e9),  # No simulated client could start another.
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
-    (replica, "SNAPSHOT_RETRY_S", 0.3),
+    (snapshot_requests, "SNAPSHOT_RETRY_S", 0.3),
     (trial_snapshots, "SNAPSHOT_RETRY_S", 0.3),
     (log_writer, "WRITE_INTERVAL_S", 0.3),
     (trial_snapshots, "_TRIAL_INTERVAL_S", 0.1),

@@ -19,7 +19,7 @@ from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.replication.state_replacement import StateMessage
 from concoord_ray.roles.messenger import AWAY_TICKS
 from concoord_ray.roles.peer_sender import PeerSender
-from concoord_ray.roles.replica import TICK_INTERVAL_S
+from concoord_ray.roles.replica_timers import TICK_INTERVAL_S
 from concoord_ray.roles.wire import decode
 from tests.sim.cluster import Cluster
 from tests.sim.disk import AcceptorDisk, Journal, ModelledDisk, Saved, SnapshotDisk, UnsyncedDisk
