@@ -1,6 +1,6 @@
 """Tell the ensemble where a call comes from, for an ``extend``, ``lost`` or ``release`` that names no grant.
 
-The ensemble chooses the grant (``objects.expiries``) from two facts, which context variables keep:
+The ensemble chooses the grant (``objects.grant_selection``) from two facts, which context variables keep:
 
 - The ``with`` blocks that the code is in. Python passes them on to tasks and to ``asyncio.to_thread``, not to threads.
 - The caller's *job*. A pool's thread works for one request after another, so a grant is a thread's own only within the

@@ -8,6 +8,10 @@ copy its own tag in ``@stored``. A method calls ``effects.changing()`` before it
 a read. ``runtime.context.Primitive`` has the hooks for timeouts, cancellations and ended sessions. ``@with_block``
 declares a ``with`` block, which ``client.context_managers`` runs.
 
+Snapshots name a class by its tag, and yet a shipped class must stay in its module. The version of a user's class
+covers the module of each class that it uses, so an unchanged class would count as new, and ``upgrade`` would run its
+``migrate`` again. Private classes and functions may move.
+
 Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
 """
 
@@ -22,8 +26,8 @@ from concoord_ray.protocol.tags import PACKAGE, reduce_tagged, stored
 
 def _find_shipped() -> dict[str, type]:
     names = (name for name, module in _MODULES.items() if module.startswith(f"{__name__}."))
-    found = {name: getattr(import_module(_MODULES[name]), name) for name in names}
-    return {name: cls for name, cls in found.items() if isinstance(cls, type) and issubclass(cls, Shipped)}
+    public = {name: getattr(import_module(_MODULES[name]), name) for name in names}
+    return {name: cls for name, cls in public.items() if isinstance(cls, type) and issubclass(cls, Shipped)}
 
 
 def _subclass(plain: type) -> type:
@@ -34,7 +38,7 @@ def _subclass(plain: type) -> type:
     tagged = reduce_tagged(plain)
     if tagged is None:
         raise TypeError(f'{plain.__name__} is stored in snapshots: put @stored("{plain.__name__}") above its class.')
-    tag, version = tagged[1]
+    _, (tag, version) = tagged
     members = {
         "__module__": f"{PACKAGE}.api.shipped",
         "__doc__": plain.__doc__,

@@ -11,7 +11,7 @@ from concoord_ray.runtime.timer import LONGEST_DELAY_S
 TIMEOUT_MAX_S = 9223372036.0
 
 
-def lock_timeout_s(blocking: bool, timeout: float) -> float | None:
+def lock_timeout_s(timeout: float, *, blocking: bool) -> float | None:
     """Return the timeout of a lock's ``acquire(blocking, timeout)``; None means forever, 0 not to wait."""
     if not blocking:
         _refuse_none(blocking)
@@ -22,25 +22,25 @@ def lock_timeout_s(blocking: bool, timeout: float) -> float | None:
         return None
     if timeout < 0:
         raise ValueError("timeout value must be a non-negative number")
-    return _bounded(timeout)
+    return _check_not_too_large(timeout)
 
 
-def semaphore_timeout_s(blocking: bool, timeout: float | None) -> float | None:
+def semaphore_timeout_s(timeout: float | None, *, blocking: bool) -> float | None:
     """Return the timeout of a semaphore's ``acquire(blocking, timeout)``; None means forever, 0 not to wait."""
     if not blocking:
         _refuse_none(blocking)
         if timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         return 0.0
-    return None if timeout is None else _bounded(max(0.0, timeout))
+    return None if timeout is None else _check_not_too_large(max(0.0, timeout))
 
 
 def wait_timeout_s(timeout: float | None) -> float | None:
     """Return the timeout of a condition's, event's or barrier's ``wait(timeout)``; None means forever."""
-    return None if timeout is None else _bounded(max(0.0, timeout))
+    return None if timeout is None else _check_not_too_large(max(0.0, timeout))
 
 
-def queue_timeout_s(block: bool, timeout: float | None) -> float | None:
+def queue_timeout_s(timeout: float | None, *, block: bool) -> float | None:
     """Return the timeout of a queue's ``put`` or ``get``. As in ``queue.Queue``, it is ignored unless ``block``."""
     if not block:
         _refuse_none(block)
@@ -76,7 +76,7 @@ def extension_s(seconds: float) -> float:
     return float(seconds)
 
 
-def _refuse_none(blocking: bool | None) -> None:
+def _refuse_none(blocking: object) -> None:
     """Raise TypeError if ``blocking`` is None.
 
     This happens when a method calls ``lock.acquire(_concoord_command)`` and its ``_concoord_command`` is None. The None
@@ -89,7 +89,7 @@ def _refuse_none(blocking: bool | None) -> None:
         )
 
 
-def _bounded(timeout: float) -> float:
+def _check_not_too_large(timeout: float) -> float:
     if timeout > TIMEOUT_MAX_S:
         raise OverflowError("timeout value is too large")
     return timeout

@@ -99,7 +99,7 @@ def ignoring_command(function: _F) -> _F:
             kwargs.pop(COMMAND, None)
         for argument in args:
             if type(argument) is CallContext:
-                return function(*(each for each in args if each is not argument), **kwargs)
+                return function(*(other for other in args if other is not argument), **kwargs)
         return function(*args, **kwargs)
 
     return cast("_F", without_command)
@@ -128,7 +128,8 @@ class ShippedPrimitive(Primitive, Shipped):
     @readonly
     def inspect(self) -> Inspection:
         """Return a report on the callers that hold a grant of this object, and on the calls that wait in it."""
-        return inspect(self, getattr(self, "_watchers", ()))  # Those are the calls of ``lost``.
+        calls_of_lost = getattr(self, "_watchers", ())
+        return inspect(self, calls_of_lost)
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:

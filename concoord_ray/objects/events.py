@@ -17,21 +17,11 @@ from typing import Any, cast
 from typing_extensions import override
 
 from concoord_ray.errors import BrokenBarrierError
-from concoord_ray.objects.arguments import (
-    at_least_one,
-    wait_timeout_s,
-    whole_number,
-)
-from concoord_ray.objects.bases import (
-    ShippedPrimitive,
-    attribute,
-)
+from concoord_ray.objects.arguments import at_least_one, wait_timeout_s, whole_number
+from concoord_ray.objects.bases import ShippedPrimitive, attribute
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Waiter, current
-from concoord_ray.runtime.methods import (
-    blocking,
-    readonly,
-)
+from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
@@ -59,7 +49,7 @@ class Event(ShippedPrimitive):
         current().effects.changing()
         self._is_set = True
         while (waiter := self._queue.pop()) is not None:
-            self._queue.wake(waiter, True)
+            self._queue.wake(waiter, result=True)
 
     @method
     def clear(self) -> None:
@@ -99,7 +89,7 @@ class CountDownLatch(ShippedPrimitive):
         current().effects.changing()
         self._count = max(0, self._count - n)
         while self._count == 0 and (waiter := self._queue.pop()) is not None:
-            self._queue.wake(waiter, True)
+            self._queue.wake(waiter, result=True)
         return self._count
 
     @method

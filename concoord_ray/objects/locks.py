@@ -36,19 +36,10 @@ from msgspec import structs
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost, not_held
-from concoord_ray.objects.arguments import (
-    lock_timeout_s,
-    time_limit_s,
-    wait_timeout_s,
-    whole_number,
-)
-from concoord_ray.objects.bases import (
-    Enterable,
-    Shipped,
-    ShippedPrimitive,
-    ignoring_command,
-)
-from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, block_of, extension, meant, too_late
+from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s, wait_timeout_s, whole_number
+from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, ignoring_command
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
+from concoord_ray.objects.grant_selection import block_of, select_grants
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
@@ -167,7 +158,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
         another caller's lock.
         """
         current().name_caller(name)
-        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), _with_options(_REQUEST, linger, ttl)))
+        return cast(
+            "bool", self._acquire(lock_timeout_s(timeout, blocking=blocking), _with_options(_REQUEST, linger, ttl))
+        )
 
     @method
     @takes
@@ -182,7 +175,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     ) -> int:
         """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
         current().name_caller(name)
-        return self._acquire(lock_timeout_s(blocking, timeout), _with_options(_FENCED_REQUEST, linger, ttl))
+        return self._acquire(lock_timeout_s(timeout, blocking=blocking), _with_options(_FENCED_REQUEST, linger, ttl))
 
     @method
     @with_block("acquire_fenced", "release", grant="token")
@@ -235,10 +228,12 @@ class Lock(ShippedPrimitive, Enterable[int]):
         normally. Raises RuntimeError if there is no such grant. If the grant was taken away already, return True
         at once, but only until the former holder calls ``release`` or ends: then the lock forgets that grant.
         """
-        grants = self._meant(token, name)
+        grants = self._select_grants(token, name)
         if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")
-        return bool(grants[0].why) or cast("bool", self._watchers.park(self))
+        if grants[0].has_expired:
+            return True
+        return cast("bool", self._watchers.park(self))
 
     @method
     @audited
@@ -248,10 +243,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
             return False
         effects = current().effects
         effects.changing()
-        if self._lingering is None:
+        if self._lingering is None:  # Otherwise the holder has ended, and no late release can come.
             self._expiries = self._expiries or Expiries(self)
-            by = f", called by {current().describe_caller()}"
-            self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, _FORCED + by))
+            reason = f"{_FORCED}, called by {current().describe_caller()}"
+            self._expiries.remember(UnreleasedGrant(self._holder, self._holders_token(), self._depth, reason))
         self._end_grant(taken=True)
         self._token = effects.next_token()
         self._admit()
@@ -278,7 +273,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """
         current().name_caller(name)
         locks = DMultiLock([self, *others])
-        return (locks.acquire_fenced if fenced else locks.acquire)(blocking=blocking, timeout=timeout, ttl=ttl)
+        acquire = locks.acquire_fenced if fenced else locks.acquire
+        return acquire(blocking=blocking, timeout=timeout, ttl=ttl)
 
     @method
     @gives_back
@@ -327,7 +323,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _admit(self) -> bool:
         """Grant the lock, if it is free, to the next call that can have it. Return whether it was granted."""
         waiter = self._next_waiter() if self._holder is None else None
-        if waiter is None or any(lock._next_waiter() is not waiter for lock in waiter.note.locks):
+        if waiter is None:
+            return False
+        # A call for several locks must be the next in the queue of each, or it would overtake a call that can proceed.
+        if any(lock._next_waiter() is not waiter for lock in waiter.note.locks):
             return False
         self._hand_to(waiter)
         return True
@@ -338,7 +337,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         if first is None or not first.note.locks:
             return first
         waits = current().effects.waits
-        return next((each for each in self._queue if _is_free(each.note.locks) and waits(each)), None)
+        return next((waiter for waiter in self._queue if _is_free(waiter.note.locks) and waits(waiter)), None)
 
     def _grant(self, call: CallContext | Waiter, request: _LockRequest, primitive: Primitive) -> int:
         """Grant this lock to a call, and return the call's result. If ``request.locks`` is set, grant all of those.
@@ -350,6 +349,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         token = effects.next_token()
         for lock in request.locks or (self,):
             lock._begin_grant(call.owner, request, token)
+        # Only a ``Condition.wait`` has a known token, and its result is True if it was notified.
         notified = request.known_token is not None and request.result
         effects.granted(call.session, call.seq, primitive, _LockGrant(token, request.depth, notified))
         return token if request.fenced else request.result
@@ -422,7 +422,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         has_ttl = self._expiries is not None and self._expiries.is_running
         holder = self._holder
         asks_again = holder is not None and any(
-            each.session == holder.session and each.owner.name == holder.name for each in queue
+            waiter.session == holder.session and waiter.owner.name == holder.name for waiter in queue
         )
         return Contention(self, ((waiter, self._depth) for waiter in queue), has_ttl, may_be_signal=asks_again)
 
@@ -443,7 +443,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @override
     def _losing(self, scope: Scope) -> None:
         if self._holder is not None and self._holder.scope == scope:
-            self._tell_watchers(True)
+            self._tell_watchers(taken=True)
 
     @override
     def _release_scope(self, scope: Scope) -> None:
@@ -453,14 +453,12 @@ class Lock(ShippedPrimitive, Enterable[int]):
             self._free(taken=True)
             return
         waits = current().effects.waits
-        successor = next(
-            (each for each in self._queue if self._may_take_over(each.owner, each.note) and waits(each)), None
-        )
-        if successor is None:
-            self._lingering = current().effects.alarm(self, self._linger_s)
-        else:
-            self._end_grant(taken=True)
-            self._hand_to(successor)
+        for waiter in self._queue:
+            if self._may_take_over(waiter.owner, waiter.note) and waits(waiter):  # The restarted program waits already.
+                self._end_grant(taken=True)
+                self._hand_to(waiter)
+                return
+        self._lingering = current().effects.alarm(self, self._linger_s)
 
     @override
     def _rings(self, alarm: Alarm) -> None:
@@ -487,20 +485,25 @@ class Lock(ShippedPrimitive, Enterable[int]):
         return self._token if self._known_token is None else self._known_token
 
     def _live_grants(self, _: Owner | None = None) -> list[UnreleasedGrant]:
-        return [] if self._holder is None else [UnreleasedGrant(self._holder, self._holders_token(), self._depth, "")]
+        if self._holder is None:
+            return []
+        return [UnreleasedGrant(self._holder, self._holders_token(), self._depth, why="")]
 
-    def _meant(self, token: int | None, name: str | None, *, is_release: bool = False) -> list[UnreleasedGrant]:
-        """Return the grants that the current call means, the newest first. Only the first can be the live one."""
+    def _select_grants(self, token: int | None, name: str | None, *, is_release: bool = False) -> list[UnreleasedGrant]:
+        """Return the grants that the current call is for, the newest first. Only the first can be the live one."""
         if token is None:
-            return meant(self._expiries, self._live_grants, name, is_release=is_release)
+            return select_grants(self._expiries, self._live_grants, name, is_release=is_release)
         if name is not None:
             raise TypeError("give either the grant's token or its name, not both")
-        if self._expiries is not None and (lost := self._expiries.expired(token)) is not None:
-            return [lost]
+        expired = None if self._expiries is None else self._expiries.find_expired(token)
+        if expired is not None:
+            return [expired]
         if token in (self._token, self._known_token):
             return self._live_grants()
-        # The holder may have released the lock and acquired it again, inside its block.
-        return meant(self._expiries, self._live_grants, None) if block_of(current().owner).is_named else []
+        if block_of(current().owner).is_named:
+            # The holder may have released the lock and acquired it again, inside its block.
+            return select_grants(self._expiries, self._live_grants, None)
+        return []
 
     def _refuse_if_late(self, token: int | None = None, name: str | None = None) -> None:
         """Raise GrantLost if a release is for a grant that is over."""
@@ -508,13 +511,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
             is_current = self._holder is not None and token == self._token
             if is_current or (token is None and not block_of(current().owner).is_exact):
                 return
-        grants = self._meant(token, name, is_release=True)
+        grants = self._select_grants(token, name, is_release=True)
         if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
             raise too_late("release", grants[0].why)
         if token is not None and not grants:
             raise too_late("release", f"token {token} is stale, because {_RELEASED}")
 
     def _end_grant(self, *, taken: bool) -> None:
+        """Leave the lock without a holder. ``taken`` is the result for the calls of ``lost``."""
         effects = current().effects
         effects.changing()
         if self._expiries is not None:
@@ -526,9 +530,10 @@ class Lock(ShippedPrimitive, Enterable[int]):
             self._lingering.deadline_ns = None
         self._holder = self._lingering = None
         self._depth = 0
-        self._tell_watchers(taken)
+        self._tell_watchers(taken=taken)
 
     def _hand_to(self, waiter: Waiter) -> None:
+        """Grant the lock to a waiting call. Its own ``queue`` stands for all queues of a call for several locks."""
         waiter.queue.remove(waiter)
         self._queue.wake(waiter, self._grant(waiter, waiter.note, waiter.primitive))
         self._admit_others_of(waiter)
@@ -542,6 +547,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's caller."""
 
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
+        """Grant the lock to the current call, or park the call. A ``timeout_s`` of 0 does not wait."""
         if self._lingering is not None and self._may_take_over(current().owner, request):
             self._end_grant(taken=True)
         if self._holder is None:
@@ -551,7 +557,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
         parked: int = self._queue.park(self, timeout_s=timeout_s, note=request)
         return parked
 
-    def _tell_watchers(self, taken: bool) -> None:
+    def _tell_watchers(self, *, taken: bool) -> None:
+        """Answer all calls of ``lost``. One for several locks also leaves the queues of the others."""
         while (watcher := self._watchers.turn()) is not None:
             watcher.queue.remove(watcher)
             self._watchers.wake(watcher, taken)
@@ -579,12 +586,12 @@ class RLock(Lock):
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
-        self._acquires_no_more(waiter)
+        self._uncount_acquire(waiter)
         return super()._timed_out(waiter)
 
     @override
     def _gone(self, waiter: Waiter) -> None:
-        self._acquires_no_more(waiter)
+        self._uncount_acquire(waiter)
 
     @override
     def _leave(self, token: int | None, name: str | None) -> None:
@@ -609,6 +616,7 @@ class RLock(Lock):
         return cast("int", result)
 
     def _grant_again(self, call: CallContext | Waiter, request: _LockRequest) -> int:
+        """Count one more ``acquire`` of the holder, and return the call's result."""
         effects = current().effects
         effects.changing()
         self._depth += 1
@@ -618,16 +626,17 @@ class RLock(Lock):
 
     @override
     def _admit_others_of(self, waiter: Waiter) -> None:
-        self._acquires_no_more(waiter)
+        self._uncount_acquire(waiter)
         if waiter.owner not in self._acquires:  # Keeps releases fast when many calls wait.
             return
         others = [other for other in self._queue if other.owner == waiter.owner and other.primitive is self]
         for other in filter(current().effects.waits, others):
             self._queue.remove(other)
-            self._acquires_no_more(other)
+            self._uncount_acquire(other)
             self._queue.wake(other, self._grant_again(other, other.note))
 
-    def _acquires_no_more(self, waiter: Waiter) -> None:
+    def _uncount_acquire(self, waiter: Waiter) -> None:
+        """Update ``_acquires`` for a call that has left the queue."""
         if waiter.primitive is not self or waiter.queue is not self._queue:
             return  # It is a call of ``lost``, or a condition's wait.
         left = self._acquires.pop(waiter.owner, 1) - 1
@@ -657,13 +666,13 @@ class DMultiLock(Primitive):
         If the call has to wait, the result is ``PARKED``, which your method must return too.
         """
         request = _LockRequest(locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
-        return cast("bool", self._acquire(lock_timeout_s(blocking, timeout), request))
+        return cast("bool", self._acquire(lock_timeout_s(timeout, blocking=blocking), request))
 
     @ignoring_command
     def acquire_fenced(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> int:
         """Like ``acquire``, but return the fencing token of all grants, or 0 if they were not granted."""
         request = _LockRequest(fenced=True, locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
-        return self._acquire(lock_timeout_s(blocking, timeout), request)
+        return self._acquire(lock_timeout_s(timeout, blocking=blocking), request)
 
     @ignoring_command
     def release(self, token: int | None = None, *, name: str | None = None) -> None:
@@ -681,13 +690,17 @@ class DMultiLock(Primitive):
         self._admit()
         if refused:
             text = f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}"
-            raise GrantLost(text) if any(isinstance(each, GrantLost) for each in refused) else not_held(text)
+            raise GrantLost(text) if any(isinstance(error, GrantLost) for error in refused) else not_held(text)
 
     @ignoring_command
     def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
         """Extend the ``ttl`` of all locks, like their own ``extend``. If that raises for any lock, extend none."""
-        extensions = [extension(lock._expiries, lock._meant(token, name), seconds) for lock in self._locks]
-        return all(extend() for extend in extensions)
+        extensions = [
+            prepare_extension(lock._expiries, lock._select_grants(token, name), seconds) for lock in self._locks
+        ]
+        for extend in extensions:
+            extend()
+        return True
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
@@ -800,7 +813,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         if timeout_s == 0:
             timeout_s = 1e-9  # Others may take the lock first, as in ``threading``.
         parked = self._queue.park(self, timeout_s=timeout_s)
-        waiter = next(reversed(self._queue))
+        waiter = next(reversed(self._queue))  # The call that was just parked.
         waiter.owner = structs.replace(call.owner, block=holder.block)  # The grant stays that block's.
         waiter.note = self._lock._give_up()
         return cast("bool", parked)
@@ -870,12 +883,17 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         if grant.notified:
             self._notify_first()
 
-    def _check_owned(self, call: CallContext, what: str) -> None:
-        if not self._lock._is_owned_by(call.owner):
-            why = next((each.why for each in self._lock._meant(None, None, is_release=True)), "")
-            raise too_late("call", why) if why else not_held(f"cannot {what} un-acquired lock")
+    def _check_owned(self, call: CallContext, action: str) -> None:
+        """Raise unless the caller owns the lock: GrantLost if it has lost its grant, and otherwise RuntimeError."""
+        if self._lock._is_owned_by(call.owner):
+            return
+        grants = self._lock._select_grants(None, None, is_release=True)
+        if grants and grants[0].has_expired:
+            raise too_late("call", grants[0].why)
+        raise not_held(f"cannot {action} un-acquired lock")
 
     def _notify_first(self) -> None:
+        """Move the first waiter to the lock's queue, or answer its call if the lock is free."""
         waiter = self._queue.pop()
         if waiter is not None:
             waiter.deadline_ns = None

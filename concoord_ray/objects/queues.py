@@ -19,28 +19,14 @@ from typing import Any, Generic, NamedTuple, cast
 from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import ShutDown
-from concoord_ray.objects.arguments import (
-    at_least_one,
-    queue_timeout_s,
-    whole_number,
-)
-from concoord_ray.objects.bases import (
-    ShippedContainer,
-    ShippedPrimitive,
-)
+from concoord_ray.objects.arguments import at_least_one, queue_timeout_s, whole_number
+from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.pickling.opaque_values import OpaqueValue, for_reader, opened
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Waiter, current
-from concoord_ray.runtime.methods import (
-    blocking,
-    gives_back,
-    readonly,
-    stores,
-    takes,
-    undoable,
-)
+from concoord_ray.runtime.methods import blocking, gives_back, readonly, stores, takes, undoable
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
@@ -140,7 +126,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         unless it was taken already. A retry is safe with an idempotency key, which only a put that adds its item uses
         up.
         """
-        return self._offer((item,), queue_timeout_s(block, timeout))
+        return self._offer((item,), queue_timeout_s(timeout, block=block))
 
     @method
     @undoable
@@ -152,7 +138,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         values = tuple(items)
         if 0 < self._maxsize < len(values):
             raise never_fit(len(values), self._maxsize)
-        return self._offer(values, queue_timeout_s(block, timeout))
+        return self._offer(values, queue_timeout_s(timeout, block=block))
 
     @method
     @takes
@@ -162,13 +148,13 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Raises ``queue.Empty`` if no item arrives within ``timeout`` seconds, or at once if ``block`` is False. Raises
         ShutDown if the queue is empty after ``shutdown``. A cancelled get returns the item to its place in the queue.
         """
-        return cast("T", self._get(None, queue_timeout_s(block, timeout)))
+        return cast("T", self._get(None, queue_timeout_s(timeout, block=block)))
 
     @method
     @takes
     def get_many(self, n: int, block: bool = True, timeout: float | None = None) -> list[T]:
         """Take up to ``n`` items as a list. Like ``get``, this waits for one item, but not for more."""
-        items: list[Any] = self._get(at_least_one(n), queue_timeout_s(block, timeout))
+        items: list[Any] = self._get(at_least_one(n), queue_timeout_s(timeout, block=block))
         return items
 
     @method
@@ -266,16 +252,23 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @override
     def _give_back(self, grant: Any) -> None:
         current().effects.changing()
-        for item in grant.items if isinstance(grant, _PutItems) else ():
-            if item.is_queued:
-                self._remove(item)
-                self._drop(item)
-            item.is_withdrawn = True
-        for item in grant.items if isinstance(grant, _TakenItems) else ():
-            self._put_back(item)
+        if isinstance(grant, _PutItems):
+            for item in grant.items:
+                self._withdraw(item)
+        else:
+            for item in grant.items:
+                self._put_back(item)
         self._serve()
 
+    def _withdraw(self, item: _QueueItem) -> None:
+        """Remove an item whose ``put`` was cancelled. If it was taken already, it must not come back."""
+        if item.is_queued:
+            self._remove(item)
+            self._drop(item)
+        item.is_withdrawn = True
+
     def _offer(self, values: tuple[Any, ...], timeout_s: float | None) -> None:
+        """Put items if there is room and no earlier put waits, and otherwise park the call."""
         if self._is_shut_down:
             raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
@@ -289,9 +282,9 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _get(self, most: int | None, timeout_s: float | None) -> Any:
         """Take up to ``most`` items as a list, or a single item if ``most`` is None."""
         if self._items:
-            got = self._take(current(), most)
+            taken = self._take(current(), most)
             self._serve()
-            return got
+            return taken
         if self._is_shut_down:
             raise no_more_items()
         if timeout_s == 0:
@@ -302,6 +295,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._maxsize <= 0 or len(self._items) + count <= self._maxsize
 
     def _put(self, call: CallContext | Waiter, values: tuple[Any, ...]) -> None:
+        """Add all of these items, or none."""
         current().effects.changing()
         items: list[_QueueItem] = []
         try:
@@ -319,6 +313,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             current().effects.granted(call.session, call.seq, self, _PutItems(tuple(items)))
 
     def _take(self, call: CallContext | Waiter, most: int | None) -> Any:
+        """Remove items for a call, and return its result. ``most`` is as in ``_get``."""
         effects = current().effects
         effects.changing()
         items = tuple(self._pop() for _ in range(min(most or 1, len(self._items))))
@@ -335,6 +330,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return for_reader(self, value)
 
     def _put_back(self, item: _QueueItem) -> None:
+        """Return a taken item to its place in the order."""
         if item.is_withdrawn or self._is_drained:
             self._drop(item)
         else:
@@ -363,10 +359,11 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._getters.wake(getter, Raised(no_more_items()))
 
     def _admit(self, putter: Waiter) -> None:
+        """Add the items of a put that has waited, and answer that call."""
         try:
             self._put(putter, putter.note)
         except BaseException as error:  # Comparing the putter's items may raise; see ``_put``.
-            if _is_this_replicas(error):
+            if _is_local_fault(error):
                 raise
             self._putters.wake(putter, Raised(error))
         else:
@@ -375,10 +372,11 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     # The order of items.
 
     def _index(self, item: _QueueItem) -> int:
+        """Return where an item belongs in ``_items``. A new one goes to the end, which needs no search."""
         items = self._items
-        return (
-            len(items) if not items or items[-1].number < item.number else bisect_left(items, item.number, key=_number)
-        )
+        if not items or items[-1].number < item.number:
+            return len(items)
+        return bisect_left(items, item.number, key=_number)
 
     def _pop(self) -> _QueueItem:
         item = self._items.popleft()
@@ -394,7 +392,7 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         index = self._old_index(item)
         if index < len(self._items) and self._items[index] is item:
             del self._items[index]
-        else:
+        else:  # A user's items may compare inconsistently, or raise.
             self._items.remove(item)
 
     def _old_index(self, item: _QueueItem) -> int:
@@ -402,12 +400,12 @@ class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
         try:
             return self._index(item)
         except BaseException as error:  # Not the fault of the present caller.
-            if _is_this_replicas(error):
+            if _is_local_fault(error):
                 raise
             return 0
 
 
-def _is_this_replicas(error: BaseException) -> bool:
+def _is_local_fault(error: BaseException) -> bool:
     """Return whether an error depends on this replica's memory or libraries, so that it must not decide anything."""
     return is_out_of_memory(error) or type(error) is MissingCode
 
@@ -442,6 +440,7 @@ class PriorityQueue(Queue[T]):
         if _is_partly_opaque(item.value):
             self._has_sealed = True
         key: Any = self._rank if self._has_sealed else _value
+        # Among the items that are equal to this one, the order is that of their numbers.
         first = bisect_left(self._items, key(item), key=key)
         last = bisect_right(self._items, key(item), first, key=key)
         return bisect_left(self._items, item.number, first, last, key=_number)
@@ -470,11 +469,13 @@ class _Rank:
     def __lt__(self, other: _Rank) -> Any:
         ours = self._value
         theirs = other._value
-        if not (isinstance(ours, tuple) and isinstance(theirs, tuple) and tuple in (type(ours), type(theirs))):
+        are_tuples = isinstance(ours, tuple) and isinstance(theirs, tuple)
+        may_have_opaque = tuple in (type(ours), type(theirs))  # Only a plain tuple has opaque fields.
+        if not (are_tuples and may_have_opaque):
             return ours < theirs
-        for pair in zip(ours, theirs, strict=False):
-            left = opened(pair[0], self._object_id)
-            right = opened(pair[1], self._object_id)
+        for our_field, their_field in zip(ours, theirs, strict=False):
+            left = opened(our_field, self._object_id)
+            right = opened(their_field, self._object_id)
             if not (left is right or left == right):
                 return left < right
         return len(ours) < len(theirs)

@@ -17,12 +17,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.objects.arguments import (
-    at_least_one,
-    duration_s,
-    semaphore_timeout_s,
-    whole_number,
-)
+from concoord_ray.objects.arguments import at_least_one, duration_s, semaphore_timeout_s, whole_number
 from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
@@ -73,7 +68,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         Permits come back only by ``refund``, even those of a call that is cancelled after its grant. Raises ValueError
         if ``n`` is more than ``burst``.
         """
-        timeout_s = semaphore_timeout_s(blocking, timeout)
+        timeout_s = semaphore_timeout_s(timeout, blocking=blocking)
         n = at_least_one(n)
         if n > self._burst:
             raise self._too_many(n)
@@ -116,7 +111,9 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
 
         That is 0 while other calls wait, and while the limiter is paused, stopped or in debt.
         """
-        return 0 if self._queue or self._rate == 0 or self._pause_left_s() else max(0, math.floor(self._permits()))
+        if self._queue or self._rate == 0 or self._pause_left_s():
+            return 0
+        return max(0, math.floor(self._permits()))
 
     @method
     @readonly
@@ -126,9 +123,13 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         This reserves nothing. The result is ``math.inf`` while the rate is 0. Raises ValueError if ``n`` is more than
         ``burst``.
         """
-        if (n := at_least_one(n)) > self._burst:
+        n = at_least_one(n)
+        if n > self._burst:
             raise self._too_many(n)
-        return self._wait_s(n + sum(waiter.note for waiter in self._queue)) if self._rate else math.inf
+        if self._rate == 0:
+            return math.inf
+        n_ahead = sum(waiter.note for waiter in self._queue)
+        return self._wait_s(n_ahead + n)
 
     @method
     def pause(self, seconds: float) -> None:
@@ -163,7 +164,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         self._rate = rate
         self._burst = burst
         effects.settings_changed(self.object_id)
-        for waiter in self._queue.take_if(lambda each: each.note > burst):
+        for waiter in self._queue.take_if(lambda waiter: waiter.note > burst):
             self._queue.wake(waiter, Raised(self._too_many(waiter.note)))
         self._serve()
 
@@ -186,6 +187,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
 
     @override
     def _is_as_new(self, new: Any) -> bool:
+        """Return whether the bucket is full. If it is not, set an alarm, so that the question is asked again then."""
         if self._queue or (self._rate, self._burst) != (new._rate, new._burst):
             return False
         effects = current().effects
@@ -197,7 +199,9 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         return full_in_s <= 0
 
     def _permits(self) -> float:
-        return min(self._burst, self._left + max(0, current().effects.time_ns - self._left_ns) * self._rate / 1e9)
+        """Return how many permits the bucket has now. It does not fill during a pause."""
+        filling_ns = max(0, current().effects.time_ns - self._left_ns)
+        return min(self._burst, self._left + filling_ns * self._rate / 1e9)
 
     def _pause_left_s(self) -> float:
         return max(0, self._left_ns - current().effects.time_ns) / 1e9
@@ -207,6 +211,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         return self._pause_left_s() + max(0, n - self._permits()) / self._rate
 
     def _add(self, n: int) -> None:
+        """Add permits to the bucket, or take some if ``n`` is negative."""
         effects = current().effects
         effects.changing()
         self._left = min(self._permits() + n, self._burst)
@@ -214,10 +219,12 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         self._serve()
 
     def _take(self, n: int) -> bool:
+        """Take ``n`` permits if they can be granted now, and return whether they were."""
         permits = self._permits()
         if permits < n or self._rate == 0 or self._pause_left_s():
             return False
-        self._left, self._left_ns = permits - n, current().effects.time_ns
+        self._left = permits - n
+        self._left_ns = current().effects.time_ns
         return True
 
     def _too_many(self, n: int) -> ValueError:
@@ -229,13 +236,14 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
             self._alarm.deadline_ns = None
         while (waiter := self._queue.turn()) is not None and self._take(waiter.note):
             self._queue.remove(waiter)
-            self._queue.wake(waiter, True)
+            self._queue.wake(waiter, result=True)
         if waiter is not None and self._rate > 0:
             self._alarm = current().effects.alarm(self, min(self._wait_s(waiter.note), LONGEST_DELAY_S))
 
 
 def _checked_permits(n: int, opposite: str) -> int:
-    if not 0 <= (n := whole_number(n, "n")) <= _MOST_PERMITS:
+    n = whole_number(n, "n")
+    if not 0 <= n <= _MOST_PERMITS:
         raise ValueError(f"n={n}: give from 0 to 2**53 permits. To settle up the other way, call {opposite}().")
     return n
 

@@ -15,25 +15,14 @@ from typing import Any, NamedTuple, cast
 from typing_extensions import override
 
 from concoord_ray.errors import not_held
-from concoord_ray.objects.arguments import (
-    lock_timeout_s,
-    time_limit_s,
-)
-from concoord_ray.objects.bases import (
-    ShippedPrimitive,
-)
-from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, block_of, extension, meant, too_late
+from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s
+from concoord_ray.objects.bases import ShippedPrimitive
+from concoord_ray.objects.expiries import TTL_OVER, Expiries, UnreleasedGrant, prepare_extension, too_late
+from concoord_ray.objects.grant_selection import block_of, select_grants
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
-from concoord_ray.runtime.methods import (
-    Grant,
-    OnlyByHandle,
-    awaits_loss,
-    gives_back,
-    takes,
-    with_block,
-)
+from concoord_ray.runtime.methods import Grant, OnlyByHandle, awaits_loss, gives_back, takes, with_block
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue
 
@@ -96,7 +85,7 @@ class RWLock(ShippedPrimitive):
         ``inspect()`` shows the caller by its ``name``. With ``ttl``, the caller loses the lock after that many seconds.
         """
         current().name_caller(name)
-        return self._acquire(_RWMode.READ, lock_timeout_s(blocking, timeout), time_limit_s(ttl, "ttl"))
+        return self._acquire(_RWMode.READ, lock_timeout_s(timeout, blocking=blocking), time_limit_s(ttl, "ttl"))
 
     @method
     @gives_back
@@ -114,7 +103,7 @@ class RWLock(ShippedPrimitive):
         ``inspect()`` shows the caller by its ``name``. With ``ttl``, the caller loses the lock after that many seconds.
         """
         current().name_caller(name)
-        return self._acquire(_RWMode.WRITE, lock_timeout_s(blocking, timeout), time_limit_s(ttl, "ttl"))
+        return self._acquire(_RWMode.WRITE, lock_timeout_s(timeout, blocking=blocking), time_limit_s(ttl, "ttl"))
 
     @method
     @gives_back
@@ -137,18 +126,24 @@ class RWLock(ShippedPrimitive):
     @method
     def extend(self, seconds: float, *, name: str | None = None) -> bool:
         """Let the ``ttl`` of a grant end ``seconds`` from now, and return True, as ``Lock.extend`` does."""
-        return extension(self._expiries, meant(self._expiries, self._live_grants, name), seconds)()
+        grants = select_grants(self._expiries, self._live_grants, name)
+        extend = prepare_extension(self._expiries, grants, seconds)
+        extend()
+        return True
 
     @method
     @awaits_loss
     def lost(self, *, name: str | None = None) -> bool:
         """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
         call = current()
-        grants = meant(self._expiries, self._live_grants, name)
+        grants = select_grants(self._expiries, self._live_grants, name)
         if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")
-        other = None if grants[0].owner == call.owner else grants[0].owner
-        return bool(grants[0].why) or cast("bool", self._watchers.park(self, note=other))
+        grant = grants[0]
+        if grant.has_expired:
+            return True
+        other_holder = None if grant.owner == call.owner else grant.owner
+        return cast("bool", self._watchers.park(self, note=other_holder))
 
     # The hooks of ``Primitive``.
 
@@ -216,14 +211,16 @@ class RWLock(ShippedPrimitive):
         self._admit()
         return 1
 
-    def _expired_of(self, owner: Owner) -> int:
+    def _newest_expired(self, owner: Owner) -> int:
         """Return the number of the caller's newest grant that has expired and was not released, or 0."""
-        late = () if self._expiries is None else self._expiries.of_scope(owner.scope)
-        return max((grant.number for grant in late if grant.owner == owner), default=0)
+        if self._expiries is None:
+            return 0
+        return max((grant.number for grant in self._expiries.of_scope(owner.scope) if grant.owner == owner), default=0)
 
     def _live_grants(self, owner: Owner | None) -> Iterable[UnreleasedGrant]:
-        holds = self._holds.items() if owner is None or owner in self._holds else ()
-        return (UnreleasedGrant(holder, hold.number, 1, "") for holder, hold in holds)
+        if owner is not None and owner not in self._holds:
+            return ()
+        return (UnreleasedGrant(holder, hold.number, why="") for holder, hold in self._holds.items())
 
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         call = current()
@@ -240,11 +237,12 @@ class RWLock(ShippedPrimitive):
         owner = current().owner
         hold = self._holds.get(owner)
         block = block_of(owner)
+        # The caller may hold a later grant than the one that it releases, as at the end of a block that has expired.
         if hold is not None and (block.is_exact or self._expiries is not None):
-            grants = meant(self._expiries, self._live_grants, None, is_release=True)
+            grants = select_grants(self._expiries, self._live_grants, None, is_release=True)
             if self._expiries is not None and self._expiries.take_late(grants[:1], 1):
                 raise too_late("release", grants[0].why)
-        if hold is None and self._expiries is not None and self._expiries.forget(self._expired_of(owner)):
+        if hold is None and self._expiries is not None and self._expiries.forget(self._newest_expired(owner)):
             raise too_late("release", TTL_OVER)
         if hold is None or hold.mode is not mode:
             raise not_held(f"cannot release a {mode.value} lock that the caller does not hold")
@@ -268,15 +266,18 @@ class RWLock(ShippedPrimitive):
             )
 
     def _admits(self, mode: _RWMode) -> bool:
+        """Return whether the present holders leave room for one more in this mode."""
         if mode is _RWMode.WRITE:
             return not self._holds
         hold = next(iter(self._holds.values()), None)  # All have the same mode.
         return hold is None or hold.mode is _RWMode.READ
 
     def _admit(self) -> None:
+        """Grant the lock to the calls at the front of the queue, for as long as they can have it."""
         while (waiter := self._queue.turn()) is not None and self._admits(self._waiting[waiter.owner]):
             self._queue.remove(waiter)
-            self._queue.wake(waiter, self._grant(waiter, self._waiting.pop(waiter.owner), waiter.note))
+            mode = self._waiting.pop(waiter.owner)
+            self._queue.wake(waiter, self._grant(waiter, mode, ttl_s=waiter.note))
 
     def _grant(self, call: CallContext | Waiter, mode: _RWMode, ttl_s: float | None) -> bool:
         effects = current().effects
@@ -296,13 +297,15 @@ class RWLock(ShippedPrimitive):
         if self._expiries is not None:
             self._expiries.stop(hold.number)
         if self._watchers:
-            self._tell_watchers(lambda each: each == owner, taken=taken)
+            self._tell_watchers(lambda watched: watched == owner, taken=taken)
 
     def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
-        for watcher in self._watchers.take_if(lambda each: is_over(each.note or each.owner)):
+        """Answer the calls of ``lost`` that watch a holder whose grant ``is_over``."""
+        for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note or waiter.owner)):
             self._watchers.wake(watcher, taken)
 
     def _drop(self, owner: Owner, *, taken: bool = False) -> None:
+        """End the hold of a caller whose scope goes on, without granting the lock to the next call yet."""
         current().effects.changing()
         self._end_hold(owner, taken=taken)
         scope = owner.scope

@@ -136,6 +136,7 @@ class AtomicReference(Watchable[None, V]):
         return function(opened(self._value))
 
     def _swap(self, value: V) -> V:
+        """Set the value, tell the watchers, and return the old value."""
         before = self._value
         self._value = self._checked(value)
         if self._history is not None:
@@ -147,6 +148,7 @@ class AtomicReference(Watchable[None, V]):
         return [(None, self._value)]
 
     def _checked(self, value: V) -> V:
+        """Return the value to store. A subclass raises here for a value that it does not take."""
         return value
 
 
@@ -258,7 +260,10 @@ class Map(Watchable[K, V], KeepsTimes):
         self._items: dict[K, V] = {}
         #: The expiry time of each item that has a time to live. The item that was checked longest ago comes first.
         self._expiry: OrderedDict[K, float] = OrderedDict()
-        self.update(items, ttl, **({"ephemeral": True} if ephemeral else {}))  # A subclass's may lack the keyword.
+        if ephemeral:
+            self.update(items, ttl, ephemeral=True)
+        else:  # The ``update`` of a subclass may lack that keyword.
+            self.update(items, ttl)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} with {len(self._items)} entries>"
@@ -280,7 +285,7 @@ class Map(Watchable[K, V], KeepsTimes):
     def contains_value(self, value: V) -> bool:
         """Return whether any item has this value, by ``==``."""
         wanted = opened(value)
-        return any(opened(each) == wanted for _, each in self._live())
+        return any(opened(stored_value) == wanted for _, stored_value in self._live_items())
 
     @method
     @readonly
@@ -292,37 +297,37 @@ class Map(Watchable[K, V], KeepsTimes):
     @readonly
     def is_empty(self) -> bool:
         """Return whether the map is empty."""
-        return not self._live()
+        return not self._live_items()
 
     @method
     @readonly
     def size(self) -> int:
         """Return the number of items. The cost grows with the number of items that have a time to live."""
-        time = self._time()
+        time = self._now_if_needed()
         return len(self._items) - sum(until <= time for until in self._expiry.values())
 
     @method
     @readonly
     def keys(self) -> list[K]:
         """Return all keys."""
-        return [key for key, _ in self._live()]
+        return [key for key, _ in self._live_items()]
 
     @method
     @readonly
     def values(self) -> list[V]:
         """Return all values."""
-        return [for_reader(self, value) for _, value in self._live()]
+        return [for_reader(self, value) for _, value in self._live_items()]
 
     @method
     @readonly
     def items(self) -> list[tuple[K, V]]:
         """Return all items, as (key, value) pairs."""
-        return [(key, for_reader(self, value)) for key, value in self._live()]
+        return [(key, for_reader(self, value)) for key, value in self._live_items()]
 
     @method
     def set(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> None:
         """Set the value of ``key``. The item ends after ``ttl`` seconds, and if ``ephemeral`` with its writer."""
-        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral))
+        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
 
     @method
     def update(
@@ -331,38 +336,40 @@ class Map(Watchable[K, V], KeepsTimes):
         """Set several items, all with the same ``ttl`` and ``ephemeral``."""
         entries = dict(items)
         ttl = _checked_ttl(ttl)
-        writer = self._writer(ephemeral)
+        writer = self._writer(ephemeral=ephemeral)
         for key, value in entries.items():
             self._write(key, value, ttl, writer)
 
     @method
     def put(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
         """Set the value of ``key``. Return the old value, or None if the key was missing."""
-        return self._put(key, value, ttl, ephemeral)
+        return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
     def put_if_absent(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
         """If ``key`` is missing, set its value and return None. Otherwise return the existing value."""
-        return for_reader(self, self._items[key]) if self._has(key) else self._put(key, value, ttl, ephemeral)
+        if self._has(key):
+            return for_reader(self, self._items[key])
+        return self._put(key, value, ttl, ephemeral=ephemeral)
 
     @method
     def setdefault(self, key: K, default: Any = None, ttl: float | None = None, *, ephemeral: bool = False) -> V:
         """Return the value of ``key``, after setting it to ``default`` if the key is missing."""
         if not self._has(key):
-            self._put(key, default, ttl, ephemeral)
+            self._put(key, default, ttl, ephemeral=ephemeral)
         return for_reader(self, self._items[key])
 
     @method
     def replace(self, key: K, value: V, ttl: float | None = None, *, ephemeral: bool = False) -> V | None:
         """If ``key`` exists, set its value and return the old value. Otherwise return None."""
-        return self._put(key, value, ttl, ephemeral) if self._has(key) else None
+        return self._put(key, value, ttl, ephemeral=ephemeral) if self._has(key) else None
 
     @method
     def replace_if_same(self, key: K, old: V, new: V, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Set the value of ``key`` to ``new`` if it equals ``old``, by ``==``, and return whether it did."""
         if not self._has(key) or opened(self._items[key]) != old:
             return False
-        self._put(key, new, ttl, ephemeral)
+        self._put(key, new, ttl, ephemeral=ephemeral)
         return True
 
     @method
@@ -377,8 +384,11 @@ class Map(Watchable[K, V], KeepsTimes):
             raise TypeError(f"function={function!r}: give a function of the old value, such as lambda n: n + 1")
         old = _copy(opened(self._items[key] if self._has(key) else default))
         new = _copy(function(old))  # This refuses a result that cannot be stored, such as a generator.
-        until = self._expiry.get(key) if self._has(key) else None
-        self._write(key, new, None, self._ephemeral.writers.get(key) if self._ephemeral and self._has(key) else None)
+        until = writer = None
+        if self._has(key):
+            until = self._expiry.get(key)
+            writer = None if self._ephemeral is None else self._ephemeral.writers.get(key)
+        self._write(key, new, None, writer)
         if until is not None:
             self._expiry[key] = until
         return cast("V", new)
@@ -389,7 +399,7 @@ class Map(Watchable[K, V], KeepsTimes):
         ttl = _checked_ttl(ttl)
         if not self._has(key):
             return False
-        self._write(key, self._items[key], ttl, self._writer(ephemeral))
+        self._write(key, self._items[key], ttl, self._writer(ephemeral=ephemeral))
         return True
 
     @method
@@ -458,7 +468,7 @@ class Map(Watchable[K, V], KeepsTimes):
     def __iter__(self) -> Iterator[K]:
         return iter(self.keys())
 
-    def _time(self) -> float:
+    def _now_if_needed(self) -> float:
         """Return ``_now()``, or 0 if no item can expire.
 
         Avoiding ``_now()`` keeps reads fast, because a read that calls it has to wait for the log.
@@ -468,17 +478,20 @@ class Map(Watchable[K, V], KeepsTimes):
     def _has(self, key: K) -> bool:
         return key in self._items and not (key in self._expiry and self._expiry[key] <= _now())
 
-    def _live(self) -> list[tuple[K, V]]:
-        time = self._time()
-        return [(key, value) for key, value in self._items.items() if self._expiry.get(key, time + 1) > time]
+    def _live_items(self) -> list[tuple[K, V]]:
+        time = self._now_if_needed()
+        return [(key, value) for key, value in self._items.items() if self._expiry.get(key, math.inf) > time]
 
-    def _put(self, key: K, value: V, ttl: float | None, ephemeral: bool) -> V | None:
+    def _put(self, key: K, value: V, ttl: float | None, *, ephemeral: bool) -> V | None:
         before = for_reader(self, self._items[key]) if self._has(key) else None
-        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral))
+        self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
         return before
 
-    def _writer(self, ephemeral: bool, container: object = None) -> Scope | None:
-        """Return the scope with which the items of the present write end, or None if they are not ephemeral."""
+    def _writer(self, *, ephemeral: bool, container: object = None) -> Scope | None:
+        """Return the scope with which the items of the present write end, or None if they are not ephemeral.
+
+        ``container`` is the ``Set`` that is made of this map, if there is one.
+        """
         if not ephemeral:
             return None
         call = current()
@@ -494,6 +507,7 @@ class Map(Watchable[K, V], KeepsTimes):
         return call.owner.scope
 
     def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
+        """Set an item, with its time to live and the scope that it ends with."""
         if not self._has(key):
             self._drop(key)  # An expired item loses its place in the insertion order.
         self._items[key] = value
@@ -505,6 +519,7 @@ class Map(Watchable[K, V], KeepsTimes):
         if ttl is not None:
             self._expiry[key] = round(_now() + ttl, 9)  # To whole nanoseconds, like the clock.
             self._sweep_after(ttl)
+        # Besides the timer, each write drops expired items. It checks a few, and the next write checks the next few.
         for other in list(islice(self._expiry, _SWEPT)):
             if self._has(other):
                 self._expiry.move_to_end(other)
@@ -522,17 +537,22 @@ class Map(Watchable[K, V], KeepsTimes):
 
     def _sweep_after(self, seconds: float) -> None:
         """Set the timer that searches for expired items, unless it is already set for an earlier time."""
-        seconds = min(max(seconds, _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)), LONGEST_DELAY_S)
+        least_s = _SWEEP_INTERVAL_S + _SWEEP_S_PER_ENTRY * len(self._expiry)
+        seconds = min(max(seconds, least_s), LONGEST_DELAY_S)
         if self._sweep_at < _now():  # The timer is overdue, as in a burst of timers.
             seconds = 0.0
         elif self._sweep_at <= _now() + seconds:
             return
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        self._sweep_timer, self._sweep_at = call_later(seconds, self._sweep), _now() + seconds
+        self._sweep_timer = call_later(seconds, self._sweep)
+        self._sweep_at = _now() + seconds
 
     def _sweep(self) -> None:
-        self._sweep_timer, self._sweep_at, time = None, math.inf, _now()
+        """Drop all expired items. Snapshots have pending timers that call this method by its name."""
+        self._sweep_timer = None
+        self._sweep_at = math.inf
+        time = _now()
         for key in [key for key, until in self._expiry.items() if until <= time]:
             self._drop(key)
         if self._expiry:
@@ -577,13 +597,15 @@ class Set(ShippedContainer, Generic[K]):
     def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Add an element, with ``ttl`` and ``ephemeral`` as in a ``Map``, and return whether it is new."""
         is_new = not self._members.contains(member)
-        self._members._write(member, None, _checked_ttl(ttl), self._members._writer(ephemeral, self))
+        self._members._write(
+            member, None, _checked_ttl(ttl), self._members._writer(ephemeral=ephemeral, container=self)
+        )
         return is_new
 
     @method
     def update(self, members: Iterable[K], ttl: float | None = None, *, ephemeral: bool = False) -> None:
         """Add several elements."""
-        self._members._writer(ephemeral, self)  # Tell the map whose part it is.
+        self._members._writer(ephemeral=ephemeral, container=self)  # Tell the map whose part it is.
         self._members.update(((member, None) for member in members), ttl, ephemeral=ephemeral)
 
     @method
@@ -594,7 +616,7 @@ class Set(ShippedContainer, Generic[K]):
     @method
     def discard(self, member: K) -> bool:
         """Remove an element, and return whether it was in the set."""
-        return self._members.pop(member, False) is None
+        return self._members.pop(member, default=False) is None  # Each element has the value None.
 
     @method
     @readonly

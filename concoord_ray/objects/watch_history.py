@@ -49,9 +49,10 @@ _ACTIVE_NS = 30 * 10**9
 #: Beyond this many selections, those without an active reader are dropped. Together they get ``_MAX_BYTES`` again.
 _SELECTIONS = 1000
 #: One write wakes at most this many calls at once. The same number follows after each interval.
-_WAKEUPS, _WAKEUP_INTERVAL_S = 500, 0.01
+_WAKEUPS = 500
+_WAKEUP_INTERVAL_S = 0.01
 
-#: What a selection follows: (None, a key), or (the length of a prefix, the prefix).
+#: The keys that a selection follows: (None, a key), or (the length of a prefix, the prefix).
 _Selector = tuple[int | None, Any]
 _HAS_PREFIXES = (str, bytes, tuple)
 
@@ -84,8 +85,10 @@ class _Wakeups(Primitive):
         #: The queues whose calls are to get a change, each with its history and its place there. While there are any,
         #: an alarm is set.
         self.due: OrderedDict[WaitQueue, tuple[History, int, Change[Any, Any]]] = OrderedDict()
-        #: The latest write, and how many more calls may be woken now.
-        self._call, self._room = (0, 0, 0), _WAKEUPS
+        #: The ``_WriteRecord.call`` of the latest write.
+        self._call = (0, 0, 0)
+        #: How many more calls may be woken now.
+        self._room = _WAKEUPS
 
     def add(self, queue: WaitQueue, history: History, change: Change[Any, Any], call: tuple[int, int, int]) -> None:
         """Answer the calls in a queue with the latest change of ``history``, now or in their turn."""
@@ -93,9 +96,9 @@ class _Wakeups(Primitive):
             self._call = call
             self._room = _WAKEUPS
         self.due[queue] = history, history.version - 1, change
-        if len(self.due) == 1:
+        if len(self.due) == 1:  # Otherwise an alarm is set, and earlier queues have their turn first.
             self._wake()
-        if self.due:
+        if self.due:  # The calls that still wait will ask for the changes after this one.
             history.keep_for(f"those who wait for {change.version}", history.version - 1)
 
     @override
@@ -104,6 +107,7 @@ class _Wakeups(Primitive):
         self._wake()
 
     def _wake(self) -> None:
+        """Answer the due calls in order while there is room, and set an alarm for the rest."""
         effects = current().effects
         while self.due:
             queue, (history, place, change) = next(iter(self.due.items()))
@@ -153,11 +157,14 @@ class History(Primitive):
         change = Change(self.version + 1, key, value, deleted)
         self._append(change, self, _MAX_BYTES)
         if self._selections:
-            for selection in filter(None, map(self._selections.get, self._selectors_of(key))):
-                selection.max_writes = self.max_writes
-                selection._append(change, self, _MAX_BYTES // len(self._selections))
+            for selector in self._selectors_of(key):
+                selection = self._selections.get(selector)
+                if selection is not None:
+                    selection.max_writes = self.max_writes
+                    selection._append(change, self, _MAX_BYTES // len(self._selections))
 
     def _append(self, change: Change[Any, Any], whole: History, max_bytes: int) -> None:
+        """Add a change to this history or selection. ``whole`` is the object's history, which has the wake-ups."""
         context = current()
         call = context.session, context.seq, context.effects.time_ns
         if not self._writes or self._writes[-1].call != call:
@@ -169,8 +176,9 @@ class History(Primitive):
         if self._queue:
             queue = self._queue
             self._queue = WaitQueue()
-            wakeups = self._wakeups = whole._wakeups = whole._wakeups or _Wakeups(self.object_id)
-            wakeups.add(queue, self, change, call)
+            whole._wakeups = whole._wakeups or _Wakeups(self.object_id)
+            self._wakeups = whole._wakeups
+            self._wakeups.add(queue, self, change, call)
         self.trim(max_bytes)
 
     def trim(self, max_bytes: int) -> None:
@@ -178,14 +186,15 @@ class History(Primitive):
 
         The latest write is always kept. A write that an active reader needs is dropped only to meet ``max_bytes``.
         """
-        while len(self._writes) > 1 and (
-            self._size_bytes + _CHANGE_BYTES * len(self._changes) > max_bytes
-            or (len(self._writes) > self.max_writes and not self._is_oldest_needed())
-        ):
+        while len(self._writes) > 1:
+            is_too_large = self._size_bytes + _CHANGE_BYTES * len(self._changes) > max_bytes
+            if not is_too_large and (len(self._writes) <= self.max_writes or self._is_oldest_needed()):
+                return
             oldest = self._writes.popleft()
             self._size_bytes -= oldest.size_bytes
             for _ in range(oldest.changes):
-                self._complete_after = self._changes.pop(self.version - len(self._changes) + 1).version
+                first_place = self.version - len(self._changes) + 1
+                self._complete_after = self._changes.pop(first_place).version
 
     def keep_for(self, reader: str | None, version: int) -> None:
         """Make ``reader`` active, so that the changes after ``version`` stay. None stands for the caller."""
@@ -208,7 +217,7 @@ class History(Primitive):
         now_ns = current().effects.time_ns
         if last > self._read_version and (now_ns != self._read_version_ns or not self._readers):
             self._forget_idle_readers()
-            self._read_version = min((each.version for each in self._readers.values()), default=self.version)
+            self._read_version = min((place.version for place in self._readers.values()), default=self.version)
             self._read_version_ns = now_ns
         return last > self._read_version
 
@@ -224,60 +233,71 @@ class History(Primitive):
         current().effects.changing()
         selections = self._selections = self._selections or OrderedDict()
         if selector not in selections:
-            for oldest in list(islice(selections, 2 if len(selections) >= _SELECTIONS else 0)):
-                selections[oldest]._forget_idle_readers()
-                selections.move_to_end(oldest)
-                if not (selections[oldest]._readers or selections[oldest]._queue):
-                    del selections[oldest]
+            if len(selections) >= _SELECTIONS:
+                _drop_idle_selections(selections)
             new = selections[selector] = History()
             new.object_id = self.object_id
             new._complete_after = self.version
-            if selector[0] is not None and selector[0] not in self._lengths:
-                self._lengths += (selector[0],)
+            prefix_length, _ = selector
+            if prefix_length is not None and prefix_length not in self._lengths:
+                self._lengths += (prefix_length,)
         return selections[selector]
 
     def _selectors_of(self, key: Any) -> list[_Selector]:
-        return [(None, key), *((length, key[:length]) for length in self._lengths if isinstance(key, _HAS_PREFIXES))]
+        """Return the selectors that cover a key: the key itself, and its prefix of each length that is watched."""
+        selectors: list[_Selector] = [(None, key)]
+        if isinstance(key, _HAS_PREFIXES):
+            selectors += ((length, key[:length]) for length in self._lengths)
+        return selectors
 
     def after(
         self, version: int, timeout_s: float | None, limit: int, reader: str | None, selector: _Selector | None
     ) -> list[Change[Any, Any]]:
         """Return the next changes after a version. If there are none yet, park the call and return PARKED."""
         version = version or self._origin
-        part = self.select(selector)
-        if part is self:
-            return self._after_place(self._checked(version), timeout_s, limit, reader)
-        if not part._complete_after <= version <= self.version:  # The object's history may reach further back.
-            later = map(self._changes.__getitem__, range(self._checked(version) + 1, self.version + 1))
-            found = list(islice((each for each in later if selector in self._selectors_of(each.key)), limit))
-            if len(found) < limit:  # There are no more.
-                part._complete_after = min(part._complete_after, found[-1].version if found else version)
-            if found:
+        selection = self.select(selector)
+        if selection is self:
+            self._check_available(version)
+            return self._after_place(version, timeout_s, limit, reader)
+        if not selection._complete_after <= version <= self.version:  # The object's history may reach further back.
+            self._check_available(version)
+            later = (self._changes[place] for place in range(version + 1, self.version + 1))
+            selected = list(islice((change for change in later if selector in self._selectors_of(change.key)), limit))
+            if len(selected) < limit:  # There are no more, so the selection lacks nothing after these.
+                last_version = selected[-1].version if selected else version
+                selection._complete_after = min(selection._complete_after, last_version)
+            if selected:
                 self.keep_for(reader, version)
-                return found
-        places = range(part.version - len(part._changes), part.version)
-        place = places.start + bisect_right(places, version, key=lambda each: part._changes[each + 1].version)
-        return part._after_place(place, timeout_s, limit, reader)
+                return selected
+        return selection._after_place(selection._place_of(version), timeout_s, limit, reader)
 
-    def _checked(self, version: int) -> int:
+    def _place_of(self, version: int) -> int:
+        """Return the place in this selection after which all changes are later than a version of the object."""
+        places = range(self.version - len(self._changes), self.version)
+        return places.start + bisect_right(places, version, key=lambda place: self._changes[place + 1].version)
+
+    def _check_available(self, version: int) -> None:
+        """Raise HistoryLost unless this history has all changes after a version."""
         earliest = self.version - len(self._changes)
-        if not earliest <= version <= self.version:
-            why = "This reader has fallen behind; keep_history() keeps more"
-            if version > self.version:
-                why = "That version is of another object, or from before a recovery"
-            raise HistoryLost(
-                f"The changes after version {version} are not available: a watch can start after any version from "
-                f"{earliest} to {self.version}. {why}. Call watch() without a version, then read the object's contents "
-                f"again."
-            )
-        return version
+        if earliest <= version <= self.version:
+            return
+        if version > self.version:
+            reason = "That version is of another object, or from before a recovery"
+        else:
+            reason = "This reader has fallen behind; keep_history() keeps more"
+        raise HistoryLost(
+            f"The changes after version {version} are not available: a watch can start after any version from "
+            f"{earliest} to {self.version}. {reason}. Call watch() without a version, then read the object's contents "
+            f"again."
+        )
 
     def _after_place(self, place: int, timeout_s: float | None, limit: int, reader: str | None) -> list[Any]:
+        """Return up to ``limit`` changes after a place, or park the call if there are none yet."""
         self.keep_for(reader, place)
         if place == self.version and timeout_s != 0:
             parked: list[Change[Any, Any]] = self._queue.park(self, timeout_s=timeout_s, note=_name_of(reader))
             return parked
-        return [self._changes[each] for each in range(place + 1, self.version + 1)[:limit]]
+        return [self._changes[later] for later in range(place + 1, self.version + 1)[:limit]]
 
     @override
     def _wait_queues(self) -> Iterable[WaitQueue]:
@@ -285,9 +305,24 @@ class History(Primitive):
 
     @override
     def _timed_out(self, waiter: Waiter) -> list[Change[Any, Any]]:
-        due = self._wakeups and self._wakeups.due.get(cast("WaitQueue", waiter.queue))  # It waits for its turn.
-        self.keep_for(waiter.note, due[1] if due else self.version)
-        return [due[2]] if due else []
+        """Return no changes, unless the call has one already, and only waits for its turn to be woken."""
+        due = None if self._wakeups is None else self._wakeups.due.get(cast("WaitQueue", waiter.queue))
+        if due is None:
+            self.keep_for(waiter.note, self.version)
+            return []
+        _, place, change = due
+        self.keep_for(waiter.note, place)
+        return [change]
+
+
+def _drop_idle_selections(selections: OrderedDict[_Selector, History]) -> None:
+    """Check the two selections that were checked longest ago. Two for each new one let their number shrink again."""
+    for selector, selection in list(islice(selections.items(), 2)):
+        selection._forget_idle_readers()
+        if selection._readers or selection._queue:
+            selections.move_to_end(selector)
+        else:
+            del selections[selector]
 
 
 def _name_of(reader: str | None) -> str:
@@ -344,7 +379,7 @@ class Watchable(ShippedContainer, Generic[K, V]):
         if whole_number(limit, "limit") < 1:
             raise ValueError(f"limit={limit!r}: give one or more")
         selector = self._selector(key, prefix)
-        return self._watched().after(after, timeout_s, limit, reader, selector)
+        return self._ensure_history().after(after, timeout_s, limit, reader, selector)
 
     @method
     def version(self, *, reader: str | None = None, key: K | None = None, prefix: Any = None) -> int:
@@ -354,10 +389,10 @@ class Watchable(ShippedContainer, Generic[K, V]):
         With a ``key`` or ``prefix``, it keeps those of that key or prefix.
         """
         selector = self._selector(key, prefix)
-        history = self._watched().select(selector)
+        history = self._ensure_history().select(selector)
         if reader is not None:
             history.keep_for(reader, history.version)
-        return self._watched().version
+        return self._ensure_history().version
 
     @method
     def keep_history(self, writes: int = _DEFAULT_WRITES) -> None:
@@ -368,8 +403,8 @@ class Watchable(ShippedContainer, Generic[K, V]):
         """
         if whole_number(writes, "writes") < 1:
             raise ValueError(f"writes={writes!r}: give one or more")
-        self._watched().max_writes = writes
-        self._watched().trim(_MAX_BYTES)
+        self._ensure_history().max_writes = writes
+        self._ensure_history().trim(_MAX_BYTES)
 
     @abstractmethod
     def _contents(self) -> Iterable[tuple[K, V]]:
@@ -384,7 +419,8 @@ class Watchable(ShippedContainer, Generic[K, V]):
             raise TypeError(f"key={key!r}, prefix={prefix!r}: give either a key, or a str, bytes or tuple as prefix")
         return (None, key) if prefix is None else (len(prefix), prefix)
 
-    def _watched(self) -> History:
+    def _ensure_history(self) -> History:
+        """Return the object's history, which begins with its present contents if it was never watched."""
         if self._history is None:
             current().effects.changing()
             self._history = History()

@@ -28,13 +28,7 @@ from typing import Any, Generic, Literal, NamedTuple, cast
 from typing_extensions import Self, TypeVar, override
 
 from concoord_ray.errors import GrantLost
-from concoord_ray.objects.arguments import (
-    at_least_one,
-    duration_s,
-    queue_timeout_s,
-    time_limit_s,
-    whole_number,
-)
+from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.protocol.callers import Scope
@@ -67,7 +61,8 @@ _ENDING_TOGETHER_S = 1.0
 #: A queue remembers why it took back this many deliveries.
 _MOST_TAKEN_BACK = 1000
 #: The defaults of ``retry_delay`` and ``max_retry_delay``. With them, five attempts span at least 75 s.
-_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 5.0, 600.0
+_RETRY_DELAY_S = 5.0
+_MAX_RETRY_DELAY_S = 600.0
 #: Jitter makes a retry's delay up to this many times as long.
 _JITTER = 1.5
 #: This many interruptions of an item's job use up no attempt. More do, since the job may be one that always hangs.
@@ -158,7 +153,8 @@ class _ReadyItems:
         if item.priority:
             del self._priority_of[item.id]
         if not line:
-            del self._lines[item.priority], self._priorities[bisect_left(self._priorities, item.priority)]
+            del self._lines[item.priority]
+            del self._priorities[bisect_left(self._priorities, item.priority)]
 
 
 @stored("Detached")
@@ -166,6 +162,20 @@ class _Detached(NamedTuple):
     """The ``Waiter.note`` of a receive with ``detach=True``. ``most`` is the note that it would have without."""
 
     most: int | None
+
+
+class _Offer(NamedTuple):
+    """The arguments of a put. Its ``Waiter.note`` is a plain tuple of them, and older ones lack the last two."""
+
+    values: tuple[Any, ...]
+    delay_s: float
+    priority: int = 0
+    #: Whether the result is a list of ids, as for ``put_many``.
+    is_many: bool = False
+
+
+def _offer_of(putter: Waiter) -> _Offer:
+    return _Offer(*putter.note)
 
 
 @stored("PutWork")
@@ -195,12 +205,14 @@ class _TakenBack:
         self._forgotten_token = 0
 
     def add(self, receipt: str, reason: str) -> None:
+        """Record why a delivery was taken back, and forget the oldest if there are too many."""
         self._reasons[receipt] = reason
         if len(self._reasons) > _MOST_TAKEN_BACK:
-            del self._reasons[oldest := next(iter(self._reasons))]
+            oldest = next(iter(self._reasons))
+            del self._reasons[oldest]
             self._forgotten_token = max(self._forgotten_token, _token_of(oldest))
 
-    def why(self, receipt: str) -> str:
+    def reason_for(self, receipt: str) -> str:
         """Return why a delivery that is over was taken back, or "" if it is certain that a caller has finished it."""
         if _token_of(receipt) <= self._forgotten_token:
             return self._reasons.get(receipt, "it ended too long ago to say why; probably by its visibility timeout")
@@ -264,7 +276,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         #: Waiting receives. Each ``Waiter.note`` is the ``n`` of ``receive_many``, or None for ``receive``; or it is a
         #: ``_Detached``.
         self._receivers = WaitQueue()
-        #: Waiting puts, each with the arguments for ``_put``.
+        #: Waiting puts, each with the fields of its ``_Offer``.
         self._putters = WaitQueue()
         self._joiners = WaitQueue()
 
@@ -311,10 +323,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._retry_delay_s if retry_delay is ... else retry_delay,
             self._max_retry_delay_s if max_retry_delay is ... else max_retry_delay,
         )
-        for putter in self._putters.take_if(lambda each: 0 < self._maxsize < len(each.note[0])):
-            self._putters.wake(putter, Raised(never_fit(len(putter.note[0]), self._maxsize)))
+        for putter in self._putters.take_if(lambda waiter: 0 < self._maxsize < len(_offer_of(waiter).values)):
+            self._putters.wake(putter, Raised(never_fit(len(_offer_of(putter).values), self._maxsize)))
         if self._visibility_timeout_s is None:
-            for receiver in self._receivers.take_if(lambda each: isinstance(each.note, _Detached)):
+            for receiver in self._receivers.take_if(lambda waiter: isinstance(waiter.note, _Detached)):
                 self._receivers.wake(receiver, Raised(_cannot_detach()))
         self._serve()
 
@@ -333,7 +345,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         ShutDown after ``shutdown``. A cancelled put removes the item again, unless it was delivered already. A retry is
         safe with an idempotency key, which only a put that adds its item uses up.
         """
-        return cast("int", self._offer((item,), delay, priority, queue_timeout_s(block, timeout), is_many=False))
+        timeout_s = queue_timeout_s(timeout, block=block)
+        return cast("int", self._offer((item,), delay, priority, timeout_s, is_many=False))
 
     @method
     @undoable
@@ -353,7 +366,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         values = tuple(items)
         if 0 < self._maxsize < len(values):
             raise never_fit(len(values), self._maxsize)
-        return cast("list[int]", self._offer(values, delay, priority, queue_timeout_s(block, timeout), is_many=True))
+        timeout_s = queue_timeout_s(timeout, block=block)
+        return cast("list[int]", self._offer(values, delay, priority, timeout_s, is_many=True))
 
     @method
     @undoable
@@ -367,7 +381,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
 
         Return False, and change nothing, if the item is not waiting: it is in flight, a dead letter, or gone.
         """
-        item = self._waiting(whole_number(id, "id"))
+        item = self._find_waiting(whole_number(id, "id"))
         current().effects.changing()
         if item is not None:
             self._dequeue(item)
@@ -423,13 +437,14 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Raises ``queue.Empty`` if no item is ready within ``timeout`` seconds; 0 does not wait. Raises ShutDown when all
         work is finished after ``shutdown``. A cancelled receive puts the item back, and does not count as an attempt.
         """
-        return cast("Delivery[T]", self._receive(None, queue_timeout_s(True, timeout), detach=detach))
+        return cast("Delivery[T]", self._receive(None, queue_timeout_s(timeout, block=True), detach=detach))
 
     @method
     @takes
     def receive_many(self, n: int, timeout: float | None = None, *, detach: bool = False) -> list[Delivery[T]]:
         """Receive up to ``n`` items. Like ``receive``, this waits for one item, but not for more."""
-        return cast("list[Delivery[T]]", self._receive(at_least_one(n), queue_timeout_s(True, timeout), detach=detach))
+        deliveries = self._receive(at_least_one(n), queue_timeout_s(timeout, block=True), detach=detach)
+        return cast("list[Delivery[T]]", deliveries)
 
     @method
     @with_block("receive", "end_processing", grant="receipt", reports_errors=True)
@@ -454,8 +469,10 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Raises GrantLost if the queue has taken the delivery back.
         """
         if receipt not in self._in_flight:
-            if self._taken_back is not None and (why := self._taken_back.why(receipt)):
-                raise GrantLost(f"The queue took this delivery back, so its item counts as not done: {why}.")
+            # Without a reason, the delivery was finished by a call, as inside the block.
+            reason = "" if self._taken_back is None else self._taken_back.reason_for(receipt)
+            if reason:
+                raise GrantLost(f"The queue took this delivery back, so its item counts as not done: {reason}.")
         elif error is None:
             self.ack(receipt)
         elif is_interrupted and (item := self._find(receipt)) is not None:
@@ -589,7 +606,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         The queue does not remember whether such an item was acknowledged, was removed, or never existed.
         """
         item_id = whole_number(id, "id")
-        if self._waiting(item_id) is not None:
+        if self._find_waiting(item_id) is not None:
             return "delayed" if item_id in self._delayed else "ready"
         if item_id in self._receipts:
             return "in_flight"
@@ -599,8 +616,13 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     @readonly
     def stats(self) -> QueueStats:
         """Return how many items are ready, delayed, in flight, dead and done, all counted at the same moment."""
-        waiting = len(self._ready), len(self._delayed)
-        return QueueStats(*waiting, len(self._in_flight), len(self._dead), self._acknowledged)
+        return QueueStats(
+            ready=len(self._ready),
+            delayed=len(self._delayed),
+            in_flight=len(self._in_flight),
+            dead=len(self._dead),
+            done=self._acknowledged,
+        )
 
     @method
     @readonly
@@ -690,10 +712,15 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         """Store the settings. If one of them is not valid, raise an error and store none."""
         if max_attempts is not None and whole_number(max_attempts, "max_attempts") < 1:
             raise ValueError(f"max_attempts={max_attempts!r}: give one or more, or None for no limit")
-        limits = max_attempts, time_limit_s(visibility_timeout, "visibility_timeout"), whole_number(maxsize, "maxsize")
-        delays_s = duration_s(retry_delay, "retry_delay"), duration_s(max_retry_delay, "max_retry_delay")
-        self._max_attempts, self._visibility_timeout_s, self._maxsize = limits
-        self._retry_delay_s, self._max_retry_delay_s = delays_s
+        visibility_timeout_s = time_limit_s(visibility_timeout, "visibility_timeout")
+        maxsize = whole_number(maxsize, "maxsize")
+        retry_delay_s = duration_s(retry_delay, "retry_delay")
+        max_retry_delay_s = duration_s(max_retry_delay, "max_retry_delay")
+        self._max_attempts = max_attempts
+        self._visibility_timeout_s = visibility_timeout_s
+        self._maxsize = maxsize
+        self._retry_delay_s = retry_delay_s
+        self._max_retry_delay_s = max_retry_delay_s
 
     # Items on their way in.
 
@@ -706,45 +733,42 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _offer(
         self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
     ) -> Any:
-        offer = values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many
+        """Put items if there is room and no earlier put waits, and otherwise park the call."""
+        offer = _Offer(values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many)
         if self._is_shut_down:
             raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
-            result = self._put(current(), *offer)
+            result = self._put(current(), offer)
             self._serve()
             return result
         if timeout_s == 0:
             raise Full
-        return self._putters.park(self, timeout_s=timeout_s, note=offer)
+        return self._putters.park(self, timeout_s=timeout_s, note=tuple(offer))
 
-    def _put(
-        self,
-        call: CallContext | Waiter,
-        values: tuple[Any, ...],
-        delay_s: float,
-        priority: int = 0,
-        is_many: bool = False,
-    ) -> int | list[int]:
+    def _put(self, call: CallContext | Waiter, offer: _Offer) -> int | list[int]:
         """Add items, and return the result of their call."""
         effects = current().effects
         effects.changing()
-        ids = effects.new_ids(len(values))
-        self._enqueue([_WorkItem(item_id, value, priority) for item_id, value in enumerate(values, ids.start)], delay_s)
+        ids = effects.new_ids(len(offer.values))
+        items = [_WorkItem(item_id, value, offer.priority) for item_id, value in enumerate(offer.values, ids.start)]
+        self._enqueue(items, offer.delay_s)
         if isinstance(call, Waiter) or call.may_wait:
             effects.granted(call.session, call.seq, self, _PutWork(ids.start, ids.stop - 1))
-        return list(ids) if is_many else ids.start
+        return list(ids) if offer.is_many else ids.start
 
     def _undo_put(self, put: _PutWork) -> None:
+        """Remove the items of a cancelled put, except for those that a consumer has begun to work on."""
         for item_id in range(put.first, put.last + 1):
-            item = self._waiting(item_id)
+            item = self._find_waiting(item_id)
             if item is not None and item.attempts == item.interruptions == 0:
                 self._dequeue(item)
 
-    def _waiting(self, item_id: int) -> _WorkItem | None:
+    def _find_waiting(self, item_id: int) -> _WorkItem | None:
         """Return the item with this id if it is ready or delayed."""
         return self._delayed.get(item_id) or self._ready.get(item_id)
 
     def _enqueue(self, items: Collection[_WorkItem], delay_s: float) -> None:
+        """Make items ready, now or after a delay."""
         if not delay_s:
             for item in items:
                 self._ready.append(item)
@@ -753,6 +777,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._set_alarm(items, delay_s)
 
     def _dequeue(self, item: _WorkItem) -> None:
+        """Remove an item that is ready or delayed."""
         if self._delayed.pop(item.id, None) is None:
             self._ready.remove(item)
         self._clear_alarm(item)
@@ -766,9 +791,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _take_dead(self, letters: Iterable[DeadLetter[T] | int] | None) -> list[DeadLetter[T]]:
         """Remove and return the dead letters in ``letters``, or all if it is None. Unknown ids are skipped."""
         given = self._dead if letters is None else letters
-        ids = [each.id if isinstance(each, DeadLetter) else whole_number(each, "a dead letter's id") for each in given]
+        ids = [_id_of(letter) for letter in given]
         current().effects.changing()
-        return [self._dead.pop(each) for each in ids if each in self._dead]
+        return [self._dead.pop(item_id) for item_id in ids if item_id in self._dead]
 
     # Deliveries.
 
@@ -788,6 +813,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._receivers.park(self, timeout_s=timeout_s, note=wanted)
 
     def _deliver(self, call: CallContext | Waiter, wanted: _Detached | int | None) -> Any:
+        """Put ready items in flight for a call, and return its result. ``wanted`` is as a receiver's note."""
         effects = current().effects
         scope = call.owner.scope
         most = wanted.most if isinstance(wanted, _Detached) else wanted
@@ -806,10 +832,12 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         if not isinstance(wanted, _Detached):
             self._by_scope.setdefault(scope, {}).update({item.id: item for item in items})
             effects.holds(scope, self)
-        effects.granted(call.session, call.seq, self, _ReceivedWork(tuple(each.receipt for each in deliveries)))
+        receipts = tuple(delivery.receipt for delivery in deliveries)
+        effects.granted(call.session, call.seq, self, _ReceivedWork(receipts))
         return deliveries[0] if most is None else deliveries
 
     def _undo_receive(self, received: _ReceivedWork) -> None:
+        """Return the items of a cancelled receive to the front, the last first, so that they keep their order."""
         for receipt in reversed(received.receipts):
             if (item := self._in_flight.get(receipt)) is not None:
                 self._hand_back(item, behind_older=False)
@@ -824,13 +852,15 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         return self._in_flight.get(delivery if isinstance(delivery, str) else delivery.receipt)
 
     def _end_delivery(self, item: _WorkItem) -> None:
+        """Take an item out of flight. The caller decides where it goes next."""
         assert item.held is not None
         effects = current().effects
         scope = item.held.owner.scope
         effects.released(item.held.since_ns)
         del self._in_flight[self._receipts.pop(item.id)]
         of_scope = self._by_scope.get(scope, {})
-        if of_scope.pop(item.id, None) is not None and not of_scope:
+        is_attached = of_scope.pop(item.id, None) is not None
+        if is_attached and not of_scope:
             del self._by_scope[scope]
             effects.holds_no_more(scope, self)
         item.held = None
@@ -905,6 +935,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             item.alarm = alarm
 
     def _clear_alarm(self, item: _WorkItem) -> None:
+        """Take an item off its alarm, and turn that off if no other item shares it."""
         alarm = item.alarm
         item.alarm = None
         if alarm is not None:
@@ -925,15 +956,19 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         while True:
             if self._ready and (receiver := self._receivers.pop()) is not None:
                 self._receivers.wake(receiver, self._deliver(receiver, receiver.note))
-            elif (putter := self._putters.turn()) is not None and self._has_room(len(putter.note[0])):
+            elif (putter := self._putters.turn()) is not None and self._has_room(len(_offer_of(putter).values)):
                 self._putters.remove(putter)
-                self._putters.wake(putter, self._put(putter, *putter.note))
+                self._putters.wake(putter, self._put(putter, _offer_of(putter)))
             else:
                 break
         while not self._has_work() and (joiner := self._joiners.pop()) is not None:
             self._joiners.wake(joiner, None)
         while self._is_at_end() and (receiver := self._receivers.pop()) is not None:
             self._receivers.wake(receiver, Raised(no_more_items()))
+
+
+def _id_of(letter: DeadLetter[Any] | int) -> int:
+    return letter.id if isinstance(letter, DeadLetter) else whole_number(letter, "a dead letter's id")
 
 
 def _cannot_detach() -> ValueError:

@@ -238,7 +238,7 @@ def test_a_queue_that_has_forgotten_a_delivery_does_not_call_it_done(monkeypatch
     taken = _TakenBack()
     taken.add("1/5", "early")
     taken.add("2/7", "late")
-    assert [taken.why(receipt)[:8] for receipt in ("1/5", "2/7", "3/6")] == ["it ended", "late", ""]
+    assert [taken.reason_for(receipt)[:8] for receipt in ("1/5", "2/7", "3/6")] == ["it ended", "late", ""]
 
 
 class Jobs(WorkQueue[Any]):

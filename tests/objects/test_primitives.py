@@ -70,7 +70,7 @@ ARGUMENTS: list[tuple[Any, ...]] = [
 
 @pytest.mark.parametrize("arguments", ARGUMENTS, ids=repr)
 def test_a_lock_accepts_the_same_arguments_as_threadings(arguments: tuple[Any, ...]) -> None:
-    ours = error_of(lambda: lock_timeout_s(*padded(arguments, -1)))
+    ours = error_of(lambda: lock_timeout_s(**by_name(arguments, -1)))
     assert ours is error_of(lambda: threading.Lock().acquire(*arguments))
 
 
@@ -78,7 +78,7 @@ def test_a_lock_accepts_the_same_arguments_as_threadings(arguments: tuple[Any, .
 def test_a_semaphore_accepts_the_same_arguments_as_threadings(arguments: tuple[Any, ...]) -> None:
     if arguments == (True, "1"):
         pytest.skip("threading.Semaphore looks at the timeout only when it has to wait")
-    ours = error_of(lambda: semaphore_timeout_s(*padded(arguments, None)))
+    ours = error_of(lambda: semaphore_timeout_s(**by_name(arguments, None)))
     theirs = error_of(lambda: threading.Semaphore().acquire(*arguments))
     if arguments and arguments[-1] in (1e100, float("inf")):
         theirs = OverflowError  # As it is when threading.Semaphore has to wait.
@@ -107,11 +107,10 @@ def test_counts_must_be_integers(cls: type, method: str) -> None:
         assert story.does("a", method, 1.5) == {"a": TypeError}
 
 
-def padded(arguments: tuple[Any, ...], timeout: Any) -> tuple[Any, Any]:
+def by_name(arguments: tuple[Any, ...], timeout: Any) -> dict[str, Any]:
     """Both arguments, the missing ones with their defaults."""
     defaults = (True, timeout)
-    both = arguments + defaults[len(arguments) :]
-    return both[0], both[1]
+    return dict(zip(("blocking", "timeout"), arguments + defaults[len(arguments) :], strict=True))
 
 
 @pytest.mark.parametrize(
@@ -119,7 +118,7 @@ def padded(arguments: tuple[Any, ...], timeout: Any) -> tuple[Any, Any]:
     [((True, -1), None), ((True, 0), 0), ((True, 2.5), 2.5), ((False, -1), 0)],
 )
 def test_the_timeout_of_a_lock_follows_from_its_arguments(arguments: tuple[bool, float], seconds: float | None) -> None:
-    assert lock_timeout_s(*arguments) == seconds
+    assert lock_timeout_s(**by_name(arguments, -1)) == seconds
 
 
 @pytest.mark.parametrize(
@@ -129,7 +128,7 @@ def test_the_timeout_of_a_lock_follows_from_its_arguments(arguments: tuple[bool,
 def test_the_timeout_of_a_semaphore_follows_from_its_arguments(
     arguments: tuple[bool, float | None], seconds: float | None
 ) -> None:
-    assert semaphore_timeout_s(*arguments) == seconds
+    assert semaphore_timeout_s(**by_name(arguments, None)) == seconds
 
 
 # Primitives cannot be copied, and a copy that is made all the same does no harm.

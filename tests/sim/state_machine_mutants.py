@@ -11,8 +11,8 @@ from concoord_ray.coroutines.asyncio_private import state_of
 from concoord_ray.coroutines.tasks import Tasks
 from concoord_ray.errors import SessionExpired
 from concoord_ray.objects import locks
+from concoord_ray.objects.held_permits import Holdings, OutstandingGrant
 from concoord_ray.objects.locks import _LockRequest
-from concoord_ray.objects.semaphores import Holdings, OutstandingGrant
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals

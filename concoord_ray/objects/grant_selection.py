@@ -1,0 +1,151 @@
+"""Which grant a call of ``release``, ``extend`` or ``lost`` is for, if it has no token.
+
+These calls choose among the grants that are not released yet, expired or not. A call is *late* if the newest grant that
+it selects has expired. With a ``name``, a call selects the grant that was acquired with that name, in any process.
+Otherwise the caller's ``with`` blocks and its job decide (``client.current_grant``):
+
+- The call of a ``Grant``, and the end of a block, are for that grant; or, if the holder has released it and acquired
+  again inside the block, for the new one.
+- Any other release is for what the caller has acquired in its present job. Failing that, it could be the late one of an
+  expired grant of its scope, and so is for those. If there is none, it is a signal, as in ``threading``.
+- ``extend`` and ``lost`` need exactly one candidate, in the caller's blocks or among its own grants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from concoord_ray.errors import GrantLost
+from concoord_ray.objects.expiries import NO_GRANT, Expiries, UnreleasedGrant, too_late
+from concoord_ray.protocol.callers import NO_BLOCK, NO_JOB, BlockId, Owner, Scope
+from concoord_ray.runtime.context import current
+
+#: Returns live grants, among them all those of one caller; or of all callers, if it is given None.
+LiveGrants = Callable[[Owner | None], Iterable[UnreleasedGrant]]
+
+#: The default of ``BlockId.job``, in a block whose caller has not said which job it is in.
+_UNKNOWN_JOB = 0
+
+#: The remedy, for each error of a call that names no grant.
+_NAME_IT = (
+    "Name the grant by a value, which works in any thread, task or process:\n"
+    "    grant = lock.holding(ttl=60)  # Then 'with grant:', or grant.acquire()\n"
+    "    grant.extend(60)              # Or grant.lost(), or grant.release()"
+)
+
+
+def block_of(owner: Owner) -> BlockId:
+    """Return the block of a call or a grant, or ``NO_BLOCK``."""
+    return owner.block or NO_BLOCK
+
+
+def select_grants(
+    expiries: Expiries | None, live: LiveGrants, name: str | None, *, is_release: bool = False
+) -> list[UnreleasedGrant]:
+    """Return the grants that the current call is for, the newest first.
+
+    Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone.
+    """
+    caller = current().owner
+    candidates = _Candidates(expiries, live, caller)
+    if name is not None:
+        return _select_by_name(candidates, name, is_release=is_release)
+    block = block_of(caller)
+    in_blocks = candidates.of_open_blocks()
+    if block.is_exact and not in_blocks:
+        raise too_late("call", "the grant was released, or its holder's session or Ray task has ended")
+    if block.is_named and in_blocks:
+        return in_blocks
+    return _select_for_release(candidates) if is_release else [_select_only_one(candidates, caller, in_blocks)]
+
+
+class _Candidates:
+    """The unreleased grants of one lock or semaphore, as one caller sees them: its own first, and then the newest."""
+
+    def __init__(self, expiries: Expiries | None, live: LiveGrants, caller: Owner) -> None:
+        self._expiries = expiries
+        self._live = live
+        self._caller = caller
+
+    def of_everyone(self) -> list[UnreleasedGrant]:
+        """Return all grants."""
+        return self._in_order([*self._live(None), *self._expired(None)])
+
+    def of_scope(self) -> list[UnreleasedGrant]:
+        """Return the grants of the caller's process or Ray task."""
+        scope = self._caller.scope
+        live = [grant for grant in self._live(None) if grant.owner.scope == scope]
+        return self._in_order(live + self._expired(scope))
+
+    def of_holder(self, holder: Owner) -> list[UnreleasedGrant]:
+        """Return the grants of one thread or asyncio task."""
+        grants = [*self._live(holder), *self._expired(holder.scope)]
+        return self._in_order([grant for grant in grants if grant.owner == holder])
+
+    def of_job(self) -> list[UnreleasedGrant]:
+        """Return the caller's own grants, except for those that are known to be from another of its jobs."""
+        jobs = _UNKNOWN_JOB, NO_JOB, block_of(self._caller).job
+        return [grant for grant in self.of_holder(self._caller) if block_of(grant.owner).job in jobs]
+
+    def of_open_blocks(self) -> list[UnreleasedGrant]:
+        """Return the grants of the blocks that the call is in; failing those, what was acquired inside the blocks."""
+        block = block_of(self._caller)
+        if not block.holder or not block.is_open:
+            return []
+        held = self.of_holder(Owner(self._caller.session, block.holder))
+        numbers = block.number, *block.outer
+        inside = [grant for grant in held if block_of(grant.owner).number in numbers]
+        return [grant for grant in inside if block_of(grant.owner).is_named] or inside
+
+    def _expired(self, scope: Scope | None) -> list[UnreleasedGrant]:
+        return [] if self._expiries is None else self._expiries.of_scope(scope)
+
+    def _in_order(self, grants: list[UnreleasedGrant]) -> list[UnreleasedGrant]:
+        if len(grants) > 1:
+            grants.sort(key=lambda grant: (grant.owner != self._caller, -grant.number))
+        return grants
+
+
+def _select_by_name(candidates: _Candidates, name: str, *, is_release: bool) -> list[UnreleasedGrant]:
+    grants = [grant for grant in candidates.of_everyone() if grant.owner.label == name]
+    if len(grants) > 1:
+        raise RuntimeError(
+            f"It is not known which grant this call means, so nothing was done: there are {len(grants)} unreleased "
+            f"grants with the name {name!r}. Acquire each with a name= of its own, and pass that name=."
+        )
+    if is_release and not grants:
+        raise too_late("release", NO_GRANT)
+    return grants
+
+
+def _select_for_release(candidates: _Candidates) -> list[UnreleasedGrant]:
+    """Return the grants for a release that names none. An empty list makes the release a signal."""
+    if own := candidates.of_job():
+        return own
+    doubt = f". This call names no grant, so it counts as the late one. {_NAME_IT}"
+    return [grant._replace(why=grant.why + doubt) for grant in candidates.of_scope() if grant.has_expired]
+
+
+def _select_only_one(candidates: _Candidates, caller: Owner, in_blocks: list[UnreleasedGrant]) -> UnreleasedGrant:
+    """Return the grant for an ``extend`` or ``lost`` that names none. Raises if there is none, or if it is in doubt."""
+    block = block_of(caller)
+    own = candidates.of_job()
+    # The holder of a block goes by that block. A task that was merely started in it goes by its own grants first.
+    is_holder = block.holder == caller.name
+    if in_blocks and (is_holder or not own):
+        grants = in_blocks
+        # Code in several blocks may be a generator in any of them, so even the newest grant is in doubt.
+        rivals = grants if len(grants) > 1 else []
+    else:
+        grants = own
+        rivals = grants[1:]  # A caller may leave its older grants behind once they have expired.
+
+    if not grants and not block.holder and len(candidates.of_scope()) == 1:
+        # A pool's thread may have the grant from its last job. Outside of blocks, ``number`` is that job's.
+        grants = [grant for grant in candidates.of_holder(caller) if block_of(grant.owner).job == block.number]
+
+    if grants and all(grant.has_expired for grant in rivals):
+        return grants[0]
+    if not grants and (block.holder or not candidates.of_scope()):
+        raise GrantLost(f"The object is not held by this caller, or the call is too late for its grant. {_NAME_IT}")
+    raise RuntimeError(f"It is not known which grant this call means, so nothing was done. {_NAME_IT}")

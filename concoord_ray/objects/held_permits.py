@@ -1,0 +1,217 @@
+"""Who holds the permits of a semaphore, and which grant a release gives back.
+
+**Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
+back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
+process ends. A release is matched to the oldest of the grants that it is for (``grant_selection``). If there is none,
+it is matched to the oldest grant of the caller, or else of the caller's process or Ray task. Failing that, and if
+anyone may release, it is matched to the oldest grant of all. A release that matches no grant adds a permit. Wherever
+grants have a ``ttl``, the one that expires first is matched instead of the oldest. So a holder never loses a permit
+earlier than its own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it will get its own
+release.
+
+**Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
+the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
+since then no grant was outstanding, the release would have had no grant to match, and so it adds a permit.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from concoord_ray.objects.expiries import Expiries, UnreleasedGrant
+from concoord_ray.objects.grant_selection import block_of
+from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import CallContext, Held, Waiter, current
+
+if TYPE_CHECKING:
+    from concoord_ray.objects.semaphores import Semaphore
+
+
+@stored("OutstandingGrant")
+class OutstandingGrant:
+    """One grant of permits. ``left`` is how many of them have not been returned yet."""
+
+    __slots__ = ("left", "number", "owner", "peers", "returns", "since_ns")
+
+    def __init__(self, number: int, owner: Owner, since_ns: int, amount: int) -> None:
+        self.number = number
+        self.owner = owner
+        self.since_ns = since_ns
+        self.left = amount
+        #: All outstanding grants that a release by this grant's holder could be matched to, including this grant.
+        self.peers: OrderedDict[int, OutstandingGrant] = OrderedDict()
+        #: How much of this grant each caller has released.
+        self.returns: dict[Owner, int] = {}
+
+
+#: A key selects a set of grants: (scope, name) selects the grants of one caller, (scope,) the grants of one scope, and
+#: () all grants. A call of ``lost`` may also watch (scope, name, number), which selects one grant.
+GrantKey = tuple[Any, ...]
+
+
+@stored("Holdings")
+class Holdings:
+    """The outstanding grants of one semaphore. Iterates over them, the oldest first."""
+
+    def __init__(self, primitive: Semaphore, *, by_anyone: bool) -> None:
+        """With ``by_anyone``, a process may release the grants of other processes."""
+        self._primitive = primitive
+        self._by_anyone = by_anyone
+        #: For each key, its grants by number, the oldest first. An inner dict is removed when it becomes empty, and is
+        #: never used again. That is how ``undo`` knows that at some moment no grant was outstanding.
+        self._by_key: dict[GrantKey, OrderedDict[int, OutstandingGrant]] = {}
+        self._grants = 0
+        #: The total amount that is outstanding.
+        self.total = 0
+        self.expiries: Expiries | None = None
+
+    def __iter__(self) -> Iterator[OutstandingGrant]:
+        return iter(self._by_key.get((), {}).values())
+
+    def held(self) -> tuple[int, Iterable[Held]]:
+        """Return the number of outstanding grants, and a report on each grant, the oldest first."""
+        return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
+
+    def add(self, call: CallContext | Waiter, amount: int, ttl_s: float | None) -> OutstandingGrant:
+        """Record a grant to a call."""
+        effects = current().effects
+        owner = call.owner
+        self._grants += 1
+        hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount)
+        for key in _keys(owner):
+            self._by_key.setdefault(key, OrderedDict())[hold.number] = hold
+        hold.peers = self._by_key[self._widest_key(owner)]
+        self.total += amount
+        if ttl_s is not None:
+            self.expiries = self.expiries or Expiries(self._primitive)
+            self.expiries.start(owner, hold.number, ttl_s)
+        effects.holds(owner.scope, self._primitive)
+        return hold
+
+    def has_any(self, key: GrantKey) -> bool:
+        """Return whether a key selects any outstanding grant."""
+        if len(key) < 3:
+            return key in self._by_key
+        scope, name, number = key
+        return number in self._by_key.get((scope, name), ())
+
+    def live_grants(self, owner: Owner | None) -> Iterator[UnreleasedGrant]:
+        """Yield the outstanding grants of one caller, or of all."""
+        key = () if owner is None else (owner.scope, owner.name)
+        holds: Iterable[OutstandingGrant] = self._by_key.get(key, {}).values()
+        return (UnreleasedGrant(hold.owner, hold.number, hold.left, why="") for hold in holds)
+
+    def has(self, scope: Scope, amount: int) -> bool:
+        """Return whether a scope holds at least this amount."""
+        for hold in self._by_key.get((scope,), {}).values():
+            amount -= hold.left
+            if amount <= 0:
+                return True
+        return False
+
+    def give_back(self, owner: Owner, amount: int, first: Sequence[int] = ()) -> int:
+        """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant.
+
+        The grants with the numbers in ``first`` are matched before all others.
+        """
+        while amount > 0 and self._widest_key(owner) in self._by_key:
+            hold = self._best_match(owner, first)
+            part = min(amount, hold.left)
+            amount -= part
+            hold.returns[owner] = hold.returns.get(owner, 0) + part
+            self._reduce(hold, part)
+        return amount
+
+    def _best_match(self, owner: Owner, first: Sequence[int]) -> OutstandingGrant:
+        """Return the grant to match a release to. The caller must have made sure that there is one."""
+        every = self._by_key[()]
+        preferred = {number: every[number] for number in first if number in every}
+        if preferred:
+            choices: list[dict[int, OutstandingGrant]] = [preferred]
+        else:
+            keys = [key for key in _keys(owner) if key or self._by_anyone]
+            choices = [self._by_key[key] for key in keys if key in self._by_key]
+        # The permit of a block or a ``Grant`` comes last, since it will get its own release.
+        for grants in choices:
+            hold = self._first_to_end(hold for hold in grants.values() if not block_of(hold.owner).is_named)
+            if hold is not None:
+                return hold
+        hold = self._first_to_end(choices[0].values())
+        assert hold is not None, "no dict of grants is empty"
+        return hold
+
+    def _first_to_end(self, holds: Iterable[OutstandingGrant]) -> OutstandingGrant | None:
+        """Return the grant that expires first; or the first one, if none has a ``ttl``."""
+        if self.expiries is None or not self.expiries.is_running:
+            return next(iter(holds), None)  # This does not go through all grants, of which there may be many.
+        by_number = {hold.number: hold for hold in holds}
+        number = self.expiries.first_due(by_number)
+        return next(iter(by_number.values()), None) if number is None else by_number[number]
+
+    def undo(self, hold: OutstandingGrant) -> tuple[int, int]:
+        """Undo a grant, as if it had never been made, and return two amounts.
+
+        The first amount is the part of the grant that was still held, plus the part that calls had released. It
+        excludes any part that came back because the holder or its ``ttl`` ended.
+
+        The releases that had been matched to this grant are matched again, to other grants. The second amount is the
+        part of these releases that finds no match.
+        """
+        if self.expiries is not None:
+            self.expiries.forget(hold.number)
+        returns = hold.returns
+        hold.returns = {}
+        # If all grants were returned at some moment since, a release would have had no other grant to match.
+        was_settled = self._by_key.get(self._widest_key(hold.owner)) is not hold.peers
+        undone = hold.left
+        unmatched = 0
+        self._reduce(hold, hold.left)
+        for owner, returned in returns.items():
+            undone += returned
+            unmatched += returned if was_settled else self.give_back(owner, returned)
+        return undone, unmatched
+
+    def end(self, scope: Scope) -> int:
+        """Take back all outstanding grants of a scope, and return their number of permits."""
+        before = self.total
+        for hold in list(self._by_key.get((scope,), {}).values()):
+            self._reduce(hold, hold.left)
+        return before - self.total
+
+    def expire(self, number: int) -> int:
+        """Take back the grant with this number, and return how much of it was outstanding."""
+        hold = self._by_key[()][number]
+        left = hold.left
+        self._reduce(hold, left)
+        return left
+
+    def _widest_key(self, owner: Owner) -> GrantKey:
+        """Return the key that selects all grants that a release by this caller can be matched to."""
+        return () if self._by_anyone else (owner.scope,)
+
+    def _reduce(self, hold: OutstandingGrant, amount: int) -> None:
+        """Take ``amount`` off a grant, and drop the grant if nothing is left of it."""
+        if amount == 0:
+            return
+        hold.left -= amount
+        self.total -= amount
+        if hold.left > 0:
+            return
+        current().effects.released(hold.since_ns)
+        if self.expiries is not None:
+            self.expiries.stop(hold.number)
+        for key in _keys(hold.owner):
+            grants = self._by_key[key]
+            del grants[hold.number]
+            if not grants:
+                del self._by_key[key]
+        if (hold.owner.scope,) not in self._by_key:
+            current().effects.holds_no_more(hold.owner.scope, self._primitive)
+
+
+def _keys(owner: Owner) -> tuple[GrantKey, ...]:
+    """Return the keys that select a caller's grants, the narrowest first."""
+    return (owner.scope, owner.name), (owner.scope,), ()
