@@ -20,7 +20,7 @@ from concoord_ray.api.class_warnings import (
     warn_of_other_arguments,
 )
 from concoord_ray.api.ensemble import advising_take_over, attach_or_init
-from concoord_ray.api.handle import Handle, resolved, resolved_async
+from concoord_ray.api.handle import Handle, resolve_refs, resolve_refs_async
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
 from concoord_ray.api.spread_families import check_ensemble_list, create_spread_family
 from concoord_ray.client.call_sites import own_site
@@ -118,7 +118,7 @@ class ReplicatedClass(Generic[P, H_co]):
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
         connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
-        positional, keywords = await resolved_async(args, kwargs)
+        positional, keywords = await resolve_refs_async(args, kwargs)
         texts = self._argument_texts(positional, keywords)
         creation = self._creation(positional, keywords, texts)
         if not has_compared_libraries(connection, self._cls):  # The comparison blocks, so it stays off the event loop.
@@ -133,7 +133,7 @@ class ReplicatedClass(Generic[P, H_co]):
         ensembles = ensembles_in(self.chosen.get("ensemble"))
         # A family in several ensembles starts them later, and only if none of them has it complete.
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
-        args, kwargs = resolved(args, kwargs)
+        args, kwargs = resolve_refs(args, kwargs)
         texts = self._argument_texts(args, kwargs)
         creation = self._creation(args, kwargs, texts, is_family=is_family)
         if is_family:

@@ -3,6 +3,10 @@
 A method can be called in three ways, with the same meaning: ``h.m.remote(...)`` returns a Ray ``ObjectRef``;
 ``h.m(...)`` blocks, over this process's own connection; ``await h.m.aio(...)`` does the same for asyncio. A handle is
 pickled as names and ids, and uses the connection of the process that it is unpickled in.
+
+``Method`` makes the calls, and ``Handle`` gives a ``Method`` for each attribute. ``_FamilyHandle`` is the handle of a
+family, and ``SpreadHandle`` that of a family in several ensembles. ``received`` makes a handle that has arrived from
+elsewhere. Pickles of earlier releases name these by this module.
 """
 
 from __future__ import annotations
@@ -72,8 +76,12 @@ _READONLY = int(MethodFlag.READONLY)
 #: A further flag, which only this process has: the method's object can be acquired, so the call may mean a grant.
 _MAY_MEAN_GRANT = 1 << 29
 
+#: Takes the place of the token of a handle that has arrived without one. None would tell ``CountedReference`` that the
+#: object is kept for this process already.
+_NO_TOKEN: object = True
+
 #: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
-_OWN = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
+_OWN_ATTRIBUTES = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
 
 
 class _Coroutines(threading.local):
@@ -199,7 +207,7 @@ class Method(Generic[P, R]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Make the call, and wait for the result."""
         if args or kwargs:
-            args, kwargs = resolved(args, kwargs)  # type: ignore[assignment]
+            args, kwargs = resolve_refs(args, kwargs)  # type: ignore[assignment]
         client = self._handle.concoord_connection().client
         command = self._command(client, args, kwargs)
         wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
@@ -225,7 +233,8 @@ class Method(Generic[P, R]):
         line = calling_line() if self._flags & HAS_SITE else None
         loop = asyncio._get_running_loop()
         _coroutines.last_made = number = _coroutines.last_made + 1
-        return self._aio(args, kwargs, owner, line, loop and asyncio.current_task(loop), number)
+        making_task = loop and asyncio.current_task(loop)
+        return self._aio(args, kwargs, owner, line, making_task, number)
 
     async def _aio(
         self,
@@ -233,11 +242,11 @@ class Method(Generic[P, R]):
         kwargs: dict[str, Any],
         owner: str,
         line: SourceLine | None,
-        maker: object,
+        making_task: object,
         number: int,
     ) -> R:
-        """Make a call for ``aio``. ``maker`` is the task that has called that, and ``number`` the coroutine's."""
-        is_blocked = maker is asyncio.current_task()
+        """Make a call for ``aio``. ``making_task`` has called that, and ``number`` is the coroutine's."""
+        is_blocked = making_task is asyncio.current_task()  # Otherwise it runs in a new task, and its maker goes on.
         # The call before this one may be in a task that has not started yet. A release does not wait for that, or a
         # cancellation could come before it is sent.
         if is_blocked and _coroutines.last_started != number - 1 and not self._flags & GIVES_BACK:
@@ -245,6 +254,7 @@ class Method(Generic[P, R]):
         _coroutines.last_started = number
         connection = self._handle.concoord_connection()
         window = connection.client.windows[self._flags & PARKS]
+        # A release never waits for room: the calls that fill the window may be waiting for it.
         if (window.is_full or window.waiting) and not self._flags & GIVES_BACK:
             await window.turn()
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
@@ -278,7 +288,7 @@ class Method(Generic[P, R]):
         connection = self._handle.concoord_connection()
         used: list[Any] = []
         call, refs = self._pending_call(connection, args, kwargs, used, is_blocked=False)
-        used.append(self._handle)
+        used.append(self._handle)  # These handles keep unnamed objects alive until the call has ended.
         return start_for_ref(connection, call, used, refs)
 
     def _pending_call(
@@ -294,8 +304,11 @@ class Method(Generic[P, R]):
     ) -> tuple[PendingCall, RefArguments | None]:
         """Return a call that has not started, and the ObjectRefs among its arguments, if there are any."""
         arguments = None
-        if (args or kwargs) and (refs := list(dict.fromkeys(_refs(args, kwargs)))):
-            args, kwargs = _filled({ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs)
+        if (args or kwargs) and (refs := _refs_among(args, kwargs)):
+            refs = list(dict.fromkeys(refs))
+            args, kwargs = _with_refs_replaced(
+                {ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs
+            )
             arguments = RefArguments(connection, refs, used, functools.partial(self._with_values, args, kwargs))
         call = PendingCall(
             self._command(connection.client, args, kwargs, used, owner),
@@ -352,13 +365,20 @@ class Method(Generic[P, R]):
         used = [] if used is None else used
         encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
         key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
-        needed = self._family_keys
+        needed_keys = self._family_keys
         if used:
             check_ensemble(used, client.boot.name)
-            needed = family_keys(used, needed)
-        added = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
+            needed_keys = family_keys(used, needed_keys)
+        addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
         return Call(
-            self._object_id, self._name, owner, encoded, key=key, family_keys=needed, block=block, addition=added
+            self._object_id,
+            self._name,
+            owner,
+            encoded,
+            key=key,
+            family_keys=needed_keys,
+            block=block,
+            addition=addition,
         )
 
 
@@ -371,7 +391,7 @@ class _GivingBack(Method[P, R]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         call: PendingCall | None = None
         try:
-            positional, keywords = resolved(args, kwargs) if args or kwargs else (args, kwargs)
+            positional, keywords = resolve_refs(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_connection().client
             command = self._command(client, positional, keywords)
             call = PendingCall(command, flags=self._flags, timeout_s=self._timeout_s, about=self._handle._info)
@@ -387,7 +407,7 @@ class _GivingBack(Method[P, R]):
         """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
         with contextlib.suppress(Exception):  # If the caller failed with a real error, it may recur here.
             client = self._handle.concoord_connection().client
-            if call is None and not _refs(args, kwargs):
+            if call is None and not _refs_among(args, kwargs):
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
             if call is not None:
                 client.cancel(call)  # A release is never cancelled: the client sends it, and drops the result.
@@ -403,11 +423,16 @@ class _Iter(Method[..., Any]):
         return self._handle if result is None else result
 
 
-def _method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
-    kind = _GivingBack if flags & MethodFlag.GIVES_BACK else _Iter if name == "__iter__" else Method
+def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
+    """Return the ``Method``, of the right subclass, for one of an object's methods."""
+    kind: type[Method[..., Any]] = Method
+    if flags & MethodFlag.GIVES_BACK:
+        kind = _GivingBack
+    elif name == "__iter__":
+        kind = _Iter
     info = handle.concoord_info()
     marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may lack one of the marks.
-    has_grants = any(each & marks for each in info.methods.values())
+    has_grants = any(method_flags & marks for method_flags in info.methods.values())
     return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
 
 
@@ -449,10 +474,16 @@ class Handle(HandleBase, Reference, Generic[T]):
         return f"<concoord handle {self._info.class_name} {name} in {self._ensemble_name!r}>"
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Handle) or other.concoord_reference()[1] != self.concoord_reference()[1]:
+        if not isinstance(other, Handle):
             return False
-        is_namesake = other._ensemble_name == self._ensemble_name
-        return other._ensemble == self._ensemble or (is_namesake and are_related(other._ensemble, self._ensemble))
+        own_ensemble, own_object = self.concoord_reference()
+        other_ensemble, other_object = other.concoord_reference()
+        if own_object != other_object:
+            return False
+        if own_ensemble == other_ensemble:
+            return True
+        # A handle from before a recovery reaches the same object as one from after it.
+        return self._ensemble_name == other._ensemble_name and are_related(other_ensemble, own_ensemble)
 
     def __hash__(self) -> int:
         return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
@@ -470,12 +501,13 @@ class Handle(HandleBase, Reference, Generic[T]):
         return self.__copy__()
 
     def __getattr__(self, name: str) -> Method[..., Any]:
-        if "_info" not in self.__dict__:
+        """Make the ``Method`` for a name. It is kept in ``__dict__``, so that later calls do not come here."""
+        if "_info" not in self.__dict__:  # Before ``__init__``, reading ``self._info`` would come here again.
             raise AttributeError(f"'handle' object has no public method {name!r}")
         if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
             try:
-                now = self.concoord_look_up()
-                self.concoord_update(_for_key(now, self._info.key_text) if self._info.key_text else now)
+                latest = self.concoord_look_up()
+                self.concoord_update(_info_for_key(latest, self._info.key_text) if self._info.key_text else latest)
             except (ConfigurationError, NoSuchObject) as error:
                 raise no_method(self._info, name) from error
         flags = self._info.methods.get(name)
@@ -487,16 +519,18 @@ class Handle(HandleBase, Reference, Generic[T]):
         handle = self.__copy__()  # A method that referred to self would form a cycle, and delay its collection.
         if flags & MethodFlag.TAKES:
             # Look up ``release`` and the like now. Ctrl-C during a later lookup would keep the caller from releasing.
-            for other, others in self._info.methods.items():
-                if others & MethodFlag.GIVES_BACK:
-                    self.__dict__.setdefault(other, _method(handle, other, others))
-        made: Any = handle.concoord_in_caller(name) if flags & MethodFlag.IN_CALLER else _method(handle, name, flags)
-        self.__dict__[name] = made
-        return cast("Method[..., Any]", made)
+            for other_name, other_flags in self._info.methods.items():
+                if other_flags & MethodFlag.GIVES_BACK:
+                    self.__dict__.setdefault(other_name, _make_method(handle, other_name, other_flags))
+        method: Any = (
+            handle.concoord_in_caller(name) if flags & MethodFlag.IN_CALLER else _make_method(handle, name, flags)
+        )
+        self.__dict__[name] = method
+        return cast("Method[..., Any]", method)
 
     def __setattr__(self, name: str, value: object) -> None:
         """Raise AttributeError: an assignment would change only this handle, not the replicated object."""
-        if name not in _OWN:
+        if name not in _OWN_ATTRIBUTES:
             raise AttributeError(
                 f"cannot set {name!r} of {self!r}: the state of a replicated object changes only through its methods"
             )
@@ -535,7 +569,8 @@ class Handle(HandleBase, Reference, Generic[T]):
         After a recovery any version counts, since the recovery may have undone an upgrade.
         """
         ensemble = self.concoord_connection().plan.ensemble
-        if info != self._info and (info.version >= self._info.version or ensemble != self._ensemble):
+        is_recovered = ensemble != self._ensemble
+        if info != self._info and (info.version >= self._info.version or is_recovered):
             self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._counted_ref))
 
     def concoord_become(self, other: Handle[Any]) -> None:
@@ -599,7 +634,7 @@ class _FamilyHandle(Handle[Any]):
 
     def __getitem__(self, key: str | int) -> Handle[Any]:
         """Return the handle for a key, without a call."""
-        return Handle(self._ensemble_name, self._ensemble, _for_key(self._info, text_of_key(key)))
+        return Handle(self._ensemble_name, self._ensemble, _info_for_key(self._info, text_of_key(key)))
 
     def __contains__(self, key: str | int) -> bool:
         return self.contains(key_of(text_of_key(key)))
@@ -679,10 +714,10 @@ class SpreadHandle(_FamilyHandle):
     def concoord_shards(self) -> dict[str, _FamilyHandle]:
         return {name: self._shard(name) for name in self._info.ensembles}
 
-    def concoord_in_each(self, what: str, do: Callable[[_FamilyHandle], object], last: str = "") -> None:
+    def concoord_in_each(self, action: str, do: Callable[[_FamilyHandle], object], last: str = "") -> None:
         """Call ``do`` for each shard, as ``client.sharded_families.in_each`` does."""
         shards = self.concoord_shards()
-        in_each(f"{what}() of {self.name!r}", shards, lambda name: do(shards[name]), last)
+        in_each(f"{action}() of {self.name!r}", shards, lambda name: do(shards[name]), last)
 
 
 class _SpreadMethod(NamedTuple):
@@ -696,20 +731,27 @@ class _SpreadMethod(NamedTuple):
 
 
 class _SpreadContains(_SpreadMethod):
+    """``contains`` of a family in several ensembles. It asks only the key's own shard."""
+
     def __call__(self, key: Any) -> bool:
         return self._method(key)(key)
 
     async def aio(self, key: Any) -> bool:
-        return await self._method((await resolved_async((key,), {}))[0][0]).aio(key)
+        (value,), _ = await resolve_refs_async((key,), {})
+        return await self._method(value).aio(key)
 
     def remote(self, key: Any) -> ray.ObjectRef[bool]:
         return self._method(key).remote(key)
 
     def _method(self, key: Any) -> Method[[Any], bool]:
-        return self.family._shard_with(*resolved((key,), {})[0]).contains.options(**self.chosen)
+        """Return ``contains`` of the key's shard. A key that is an ObjectRef is fetched, to find that shard."""
+        (value,), _ = resolve_refs((key,), {})
+        return self.family._shard_with(value).contains.options(**self.chosen)
 
 
 class _SpreadConfigure(_SpreadMethod):
+    """``configure`` of a family in several ensembles. It calls every shard."""
+
     def __call__(self, /, *args: Any, **kwargs: Any) -> None:
         self._in_each(lambda method: method(*args, **kwargs), args, kwargs)
 
@@ -728,23 +770,24 @@ class _SpreadConfigure(_SpreadMethod):
         return refs[-1]
 
     def _in_each(self, call: Callable[[Method[..., None]], None], args: Any, kwargs: Any) -> None:
+        # A handle among the arguments fits only one ensemble. Refuse it before any shard has changed.
         used: list[Any] = []
-        sent_arguments(0, (), *resolved(args, kwargs), used)
+        sent_arguments(0, (), *resolve_refs(args, kwargs), used)
         for name in self.family.concoord_info().ensembles:
             check_ensemble(used, name)
         self.family.concoord_in_each("configure", lambda shard: call(shard.configure.options(**self.chosen)))
 
 
-def _for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
+def _info_for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
     """Describe the object for a key. Its handle never uses an id: the key may get another object at any time."""
     return replace(family, name=keyed_name(family.name, key_text), key_text=key_text)
 
 
 #: The names of known ensembles by id.
-_names: dict[str, str] = {}
+_ensemble_names: dict[str, str] = {}
 
 
-def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[Any]:
+def received(ensemble: str, info: ObjectInfo, token: object = _NO_TOKEN) -> Handle[Any]:
     """Return a handle from a call's result or from another process. If its object has no name, it keeps that alive.
 
     A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
@@ -753,33 +796,45 @@ def received(ensemble: str, info: ObjectInfo, token: object = True) -> Handle[An
     From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). A process of another
     job records the handle at once.
     """
-    name, job, token = token if type(token) is tuple else (_name_of(ensemble), None, token)
+    if type(token) is tuple:
+        name, senders_job, token = token
+    else:
+        name = _name_of_ensemble(ensemble)
+        senders_job = None
     if info.name is not None:
         return Handle(name, ensemble, info)
-    if job is not None and job == own_job():
-        return Handle(name, ensemble, info, CountedReference(info.object_id, token, job if token is None else ""))
-    counted_ref = CountedReference(info.object_id, True if token is None else token)
-    known = [each.client for each in connections() if each.plan.ensemble == ensemble and not each.client.is_closed]
-    if known:
-        counted_ref.hold(known[0], at_once=True)
-    elif name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
-        threading.Thread(target=_attach_and_hold, args=(counted_ref, name, ensemble), daemon=True).start()
+    if senders_job is not None and senders_job == own_job():
+        keeping_job = senders_job if token is None else ""
+        return Handle(name, ensemble, info, CountedReference(info.object_id, token, keeping_job))
+    counted_ref = CountedReference(info.object_id, _NO_TOKEN if token is None else token)
+    _hold_at_once(counted_ref, name, ensemble)
     return Handle(name, ensemble, info, counted_ref)
 
 
+def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
+    """Tell the ensemble now, and not at the first call, that this process has a handle of an unnamed object."""
+    for connection in connections():
+        if connection.plan.ensemble == ensemble and not connection.client.is_closed:
+            counted_ref.hold(connection.client, at_once=True)
+            return
+    if name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
+        threading.Thread(target=_attach_and_hold, args=(counted_ref, name, ensemble), daemon=True).start()
+
+
+# Lower layers work without Ray and cannot import this module, so it hands them what they need of it.
 calls.make_handle = received
 actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
 
 
-def _name_of(ensemble: str) -> str:
+def _name_of_ensemble(ensemble: str) -> str:
     """Return the name of an ensemble, or that under which it goes on after a recovery; empty unless there is one."""
-    if ensemble not in _names:
-        _names.update((each.plan.ensemble, each.plan.name) for each in connections())
-    if ensemble not in _names and ray.is_initialized():
-        _names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
-    if ensemble in _names:
-        return _names[ensemble]
-    names = {name for other, name in _names.copy().items() if are_related(other, ensemble)}
+    if ensemble not in _ensemble_names:
+        _ensemble_names.update((connection.plan.ensemble, connection.plan.name) for connection in connections())
+    if ensemble not in _ensemble_names and ray.is_initialized():
+        _ensemble_names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
+    if ensemble in _ensemble_names:
+        return _ensemble_names[ensemble]
+    names = {name for other, name in _ensemble_names.copy().items() if are_related(other, ensemble)}
     return names.pop() if len(names) == 1 else ""
 
 
@@ -804,28 +859,29 @@ def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
     return type(Handle.__name__, (Handle,), {"__bool__": lambda _: True, **{name: make(name) for name in operators}})
 
 
-def resolved(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def resolve_refs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Wait for any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
-    refs = _refs(args, kwargs)
-    return _filled(dict(zip(refs, ray.get(refs), strict=True)), args, kwargs) if refs else (args, kwargs)
+    refs = _refs_among(args, kwargs)
+    return _with_refs_replaced(dict(zip(refs, ray.get(refs), strict=True)), args, kwargs) if refs else (args, kwargs)
 
 
-async def resolved_async(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+async def resolve_refs_async(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Await any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
-    refs = _refs(args, kwargs)
-    return _filled({ref: await ref for ref in refs}, args, kwargs) if refs else (args, kwargs)
+    refs = _refs_among(args, kwargs)
+    return _with_refs_replaced({ref: await ref for ref in refs}, args, kwargs) if refs else (args, kwargs)
 
 
-def _refs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[ray.ObjectRef[Any]]:
+def _refs_among(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[ray.ObjectRef[Any]]:
     """Return the top-level arguments that are ObjectRefs."""
     if not args and not kwargs:
         return []
-    return [a for a in (*args, *kwargs.values()) if isinstance(a, ray.ObjectRef)]
+    return [argument for argument in (*args, *kwargs.values()) if isinstance(argument, ray.ObjectRef)]
 
 
-def _filled(
+def _with_refs_replaced(
     values: Mapping[ray.ObjectRef[Any], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments with each top-level ObjectRef replaced by its item of ``values``."""
 
     def fill(argument: Any) -> Any:
         return values[argument] if isinstance(argument, ray.ObjectRef) else argument

@@ -20,7 +20,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray import errors, objects
-from concoord_ray.api.determinism import findings
+from concoord_ray.api.determinism_scan import findings
 from concoord_ray.classic import user_classes
 from concoord_ray.classic.user_classes import ClassLocation
 from concoord_ray.errors import ConfigurationError

@@ -51,8 +51,9 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.api.determinism import Determinism, Finding, NondeterminismWarning
-from concoord_ray.api.determinism import findings as _findings
+from concoord_ray.api.determinism import Determinism, NondeterminismWarning
+from concoord_ray.api.determinism_scan import Finding
+from concoord_ray.api.determinism_scan import findings as _findings
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.runtime.methods import in_caller, method_flags
 

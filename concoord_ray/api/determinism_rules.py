@@ -1,0 +1,135 @@
+"""The table of what a replicated method must not do, each entry with its reason and with what to write instead."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from concoord_ray.runtime.class_members import find_definition
+
+
+class Rule(NamedTuple):
+    """A reason why some code is wrong, and what to write instead."""
+
+    why: str
+    instead: str
+    #: The names that break the rule, written as "module: name name; module.Class: name".
+    names: str = ""
+    #: Whether such code is sure to make replicas differ. If False, the finding is only a warning.
+    is_sure: bool = True
+    #: Whether such code runs at all on a replica, so that ``determinism="warn"`` can be suggested.
+    can_run: bool = True
+
+
+_LATER = "await asyncio.sleep(seconds) in an async method, or use concoord.call_later(seconds, self.method)"
+
+# fmt: off
+GLOBAL_SEED = Rule("seeds a global generator, which has a new seed in each call",
+              "keep a seeded generator in an attribute, such as random.Random(seed)",
+              "random: seed; numpy.random: seed; torch: manual_seed", is_sure=False)
+PROCESS_SETTING = Rule("changes a setting of its process, which later calls and snapshots do not keep",
+                 "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
+    decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;
+    torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False)
+#: ``*`` stands for all names in a module's ``__all__``. ``-fspath`` exempts ``fspath`` from a later ``*``.
+#: If two rules have the same name, the first rule applies.
+_RULES = (
+    Rule("reads a clock of its own process", "use time.monotonic() or time.time()",
+         "time: process_time process_time_ns thread_time thread_time_ns clock_gettime clock_gettime_ns"),
+    Rule("creates an id that depends on its machine or process", "use uuid.uuid4()", "uuid: uuid1 uuid6 uuid7 getnode"),
+    Rule("draws a different seed on each replica", "remove it: each call begins with a new seed", "torch: seed"),
+    Rule("blocks every call of the ensemble", _LATER, "time: sleep"),
+    Rule("sleeps or sets a timer in its own process", _LATER, "threading: Timer", can_run=False),
+    Rule("uses a lock of its own process", "remove it if it guards attributes, since calls run one at a time; if "
+         "callers hold it between calls, give them a concoord.Lock.remote()",
+         "multiprocessing: Lock RLock", can_run=False),
+    *(Rule("uses a synchronization primitive of its own process",
+           f"keep a concoord_ray.threadingobject.D{name} instead, mark the method that waits @concoord.blocking, and "
+           f"end it with 'return self.<attribute>.{waits}()', without await; or give callers a "
+           f"concoord.{name}.remote(...)",
+           f"threading: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
+      for names, waits in (("Semaphore BoundedSemaphore", "acquire"), ("Event Condition Barrier", "wait"),
+                           ("Queue LifoQueue PriorityQueue", "get")) for name in names.split()),
+    Rule("ends its actor", "write concoord.delete(handle) in the caller", "ray.actor: exit_actor", can_run=False),
+    Rule("asks where it runs, which differs between replicas", "pass the value as an argument", """
+        os: getpid getppid getuid getgid getlogin getcwd getenv environ uname cpu_count; socket: gethostname getfqdn;
+        platform: node platform uname system machine release version python_version; getpass: getuser;
+        threading: get_ident get_native_id current_thread"""),
+    Rule("uses threads, processes or an event loop",
+         "start work in the caller, or by concoord.call_later(seconds, self.method)", """
+        threading: -Lock -RLock *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor;
+        concurrent.futures.process: ProcessPoolExecutor;
+        asyncio: all_tasks create_subprocess_exec create_subprocess_shell new_event_loop open_connection run
+        run_coroutine_threadsafe start_server to_thread wrap_future;
+        queue: SimpleQueue; signal: signal alarm setitimer"""),
+    Rule("does input or output", "do it in the caller, and pass the result as an argument", """
+        builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
+        os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
+        pathlib.Path: cwd home is_dir is_file iterdir mkdir read_bytes read_text rglob rmdir write_bytes write_text;
+        sqlite3: connect; urllib.request: urlopen urlretrieve;
+        socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
+        http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
+        httpx: get post put delete request Client"""),
+    Rule("calls Ray or the ensemble, and would do so on every replica", "do it in the caller", """
+        ray: get put wait remote kill cancel get_actor get_runtime_context init shutdown nodes cluster_resources;
+        ray.actor.ActorClass: remote;
+        concoord_ray: get delete init inspect list_objects shutdown status"""),
+    Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
+         "builtins: id", is_sure=False),
+    PROCESS_SETTING,
+    GLOBAL_SEED,
+)
+NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
+REMOTE_CALL = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
+SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
+SHARED_DICT = Rule("lets an object share its attributes with a dict, which a snapshot would turn into two copies",
+              "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
+# fmt: on
+
+
+class Ban(NamedTuple):
+    """A function, class or other object that a rule names."""
+
+    #: None if the object is exempt.
+    rule: Rule | None
+    #: The object's name in messages.
+    what: str
+    #: It is kept alive, so that no other object gets its ``id``.
+    banned: Any
+
+
+def find_bans() -> dict[int, Ban]:
+    """Return the objects that ``_RULES`` names, by their ``id``. Only modules that are imported are searched."""
+    bans: dict[int, Ban] = {}
+    for rule in _RULES:
+        for group in rule.names.split(";"):
+            path, _, names = group.strip().partition(": ")
+            for ban in _bans_in(path, names, rule):
+                bans.setdefault(id(ban.banned), ban)
+    return bans
+
+
+def _bans_in(path: str, names: str, rule: Rule) -> Iterator[Ban]:
+    """Yield a ``Ban`` for each of the ``names`` in one module or class, such as "os" or "pathlib.Path"."""
+    module, _, class_name = path.rpartition(".")
+    namespace = sys.modules.get(path) or getattr(sys.modules.get(module), "__dict__", {}).get(class_name)
+    all_public = " ".join(getattr(namespace, "__all__", ()))
+    for listed in names.replace("*", all_public).split():
+        is_exempt = listed.startswith("-")
+        name = listed.removeprefix("-")
+        if isinstance(namespace, type):
+            _, banned = find_definition(namespace.__mro__, name)
+        else:
+            banned = getattr(namespace, name, None)
+        if banned is os.environ:
+            yield Ban(rule, "os.environ", banned)
+        elif _is_bannable(banned):
+            yield Ban(None if is_exempt else rule, f"{path}.{name}()".removeprefix("builtins."), banned)
+
+
+def _is_bannable(value: Any) -> bool:
+    """Return whether a value is a function, a method or a class, other than that of an exception."""
+    is_error = isinstance(value, type) and issubclass(value, BaseException)
+    return (callable(value) or isinstance(value, classmethod)) and not is_error
