@@ -29,11 +29,11 @@ def __getattr__(name: str) -> Any:
         return import_module(f"{__name__}.testing")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found = getattr(import_module(_MODULES[name]), name)
+    public = getattr(import_module(_MODULES[name]), name)
     if _MODULES[name].startswith(f"{__name__}.objects."):  # Users get a shipped class with ``@replicated``.
-        found = getattr(import_module(f"{__name__}.api.shipped"), name, found)
-    globals()[name] = found
-    return found
+        public = getattr(import_module(f"{__name__}.api.shipped"), name, public)
+    globals()[name] = public
+    return public
 
 
 def __dir__() -> list[str]:

@@ -49,15 +49,14 @@ class AliasFinder(MetaPathFinder):
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         top, _, inner = fullname.partition(".")
-        if top != "concoord" or (sys.modules.get(top) is not sys.modules[_PACKAGE] if inner else self._is_taken()):
+        if top != "concoord":
             return None
-        package, *module_name = inner.split(".", 1)
-        real = ".".join((_PACKAGE, "objects" if package == "object" else package, *module_name)).rstrip(".")
-        if find_spec(real) is None:
-            real = f"{_PACKAGE}.classic.samples"
-            if package != "object" or inner not in (f"object.{name.lower()}" for name in import_module(real).__all__):
-                return None
-        module = import_module(real)
+        # A submodule is ours if the imported ``concoord`` is this package.
+        is_ours = sys.modules.get(top) is sys.modules[_PACKAGE] if inner else not self._is_taken()
+        real_name = _real_name(inner) if is_ours else None
+        if real_name is None:
+            return None
+        module = import_module(real_name)
         return ModuleSpec(
             fullname, _AliasLoader(module), origin=module.__file__, is_package=hasattr(module, "__path__")
         )
@@ -66,6 +65,19 @@ class AliasFinder(MetaPathFinder):
         """Return whether another module is called ``concoord``. A directory without ``__init__.py`` does not count."""
         specs = (finder.find_spec("concoord", None) for finder in sys.meta_path if type(finder) is not AliasFinder)
         return any(spec is not None and spec.origin is not None for spec in specs)
+
+
+def _real_name(inner: str) -> str | None:
+    """Return this package's name for ConCoord's module ``concoord.<inner>``, or None if there is no such module."""
+    if not inner:
+        return _PACKAGE
+    package, dot, module = inner.partition(".")
+    real_name = f"{_PACKAGE}.{'objects' if package == 'object' else package}{dot}{module}"
+    if find_spec(real_name) is not None:
+        return real_name
+    samples = f"{_PACKAGE}.classic.samples"
+    is_sample = package == "object" and module in [name.lower() for name in import_module(samples).__all__]
+    return samples if is_sample else None
 
 
 def name_modules_by_class(package: str) -> None:

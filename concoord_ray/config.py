@@ -166,19 +166,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return self.max_frame_bytes - (self.max_frame_bytes >> 6)
 
     def __post_init__(self) -> None:
-        for name in ("acceptors", "replicas", "registries"):
-            if getattr(self, name) < 1:
-                raise ConfigurationError(f"{name}={getattr(self, name)}: an ensemble needs at least one.")
-            if getattr(self, name) > MAX_MEMBERS:
-                raise ConfigurationError(f"{name}={getattr(self, name)}: an ensemble has at most {MAX_MEMBERS}.")
-        for name in self.__struct_fields__:
-            value = getattr(self, name)
-            if isinstance(value, float) and not 0 < value < math.inf:
-                raise ConfigurationError(f"{name}={value!r}: give a positive number of seconds.")
-            if isinstance(value, int) and value < 1:
-                raise ConfigurationError(f"{name}={value!r}: give a positive number.")
-            if isinstance(value, int) and value > _MAX_INT:
-                raise ConfigurationError(f"{name}={value!r}: give a number up to {_MAX_INT}.")
+        self._check_numbers()
         if self.max_frame_bytes > LARGEST_FRAME_BYTES:
             raise ConfigurationError(
                 f"max_frame_bytes={self.max_frame_bytes}: a frame has at most {LARGEST_FRAME_BYTES} bytes."
@@ -187,10 +175,27 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
             raise ConfigurationError(
                 f"placement={self.placement!r}: use SPREAD, STRICT_SPREAD, PACK or STRICT_PACK, as Ray names them."
             )
-        for name, times, other, otherwise in _NOT_BELOW:
-            least_s = times * getattr(self, other)
+        for name, factor, other, consequence in _NOT_BELOW:
+            least_s = factor * getattr(self, other)
             if getattr(self, name) < least_s:
                 raise ConfigurationError(
-                    f"{name}={getattr(self, name)}: must be at least {times} times {other} ({least_s} s), or "
-                    f"{otherwise}."
+                    f"{name}={getattr(self, name)}: must be at least {factor} times {other} ({least_s} s), or "
+                    f"{consequence}."
                 )
+
+    def _check_numbers(self) -> None:
+        """Raise ConfigurationError for a number of members, a duration or a limit that is out of range."""
+        for name in ("acceptors", "replicas", "registries"):
+            count = getattr(self, name)
+            if count < 1:
+                raise ConfigurationError(f"{name}={count}: an ensemble needs at least one.")
+            if count > MAX_MEMBERS:
+                raise ConfigurationError(f"{name}={count}: an ensemble has at most {MAX_MEMBERS}.")
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
+            if isinstance(value, float) and not 0 < value < math.inf:
+                raise ConfigurationError(f"{name}={value!r}: give a positive number of seconds.")
+            if isinstance(value, int) and value < 1:
+                raise ConfigurationError(f"{name}={value!r}: give a positive number.")
+            if isinstance(value, int) and value > _MAX_INT:
+                raise ConfigurationError(f"{name}={value!r}: give a number up to {_MAX_INT}.")

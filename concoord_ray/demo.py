@@ -48,7 +48,7 @@ class WorkerLog:
 class Worker:
     """An ordinary Ray actor that repeatedly takes a permit, counts, and releases the permit."""
 
-    def __init__(self, semaphore: Any, counter: Any, by_ref: bool) -> None:
+    def __init__(self, semaphore: Any, counter: Any, *, by_ref: bool) -> None:
         """With ``by_ref`` the worker calls the semaphore and the counter by ``.remote()``, and otherwise directly."""
 
         def call(method: Any) -> Any:
@@ -119,7 +119,7 @@ class Demo:
         semaphore = concoord.Semaphore.remote(PERMITS)
         counter = concoord.Counter.remote()
         actor: Any = ray.remote(Worker).options(num_cpus=0, max_concurrency=2)
-        workers = [actor.remote(semaphore, counter, number % 2 == 0) for number in range(WORKERS)]
+        workers = [actor.remote(semaphore, counter, by_ref=number % 2 == 0) for number in range(WORKERS)]
         ray.get([worker.progress.remote() for worker in workers], timeout=PATIENCE_S)
 
         self.say(f"{WORKERS} workers share {PERMITS} permits and a counter; half of them call by .remote()")
@@ -130,6 +130,7 @@ class Demo:
         ray.get([worker.stop.remote() for worker in workers])
         records: list[WorkerLog] = ray.get(work, timeout=PATIENCE_S)
 
+        # One attempt more than there are permits, which must fail.
         free = sum(semaphore.acquire(blocking=False) for _ in range(PERMITS + 1))
         checks = [
             check_increments(records, counter.getvalue()),
@@ -175,8 +176,8 @@ class Demo:
         self.say(f"LEADS      replica {new.index}, pid {new.pid}")
 
         def restarted() -> concoord.MemberStatus | None:
-            found = next(each for each in ensemble.status().replicas if each.index == old.index)
-            return found if found.alive and found.pid != old.pid and found.applied_slot else None
+            replica = next(replica for replica in ensemble.status().replicas if replica.index == old.index)
+            return replica if replica.alive and replica.pid != old.pid and replica.applied_slot else None
 
         back = self._wait(restarted, f"replica {old.index} did not come back")
         self.say(f"BACK       replica {old.index}, pid {back.pid}: it has caught up to slot {back.applied_slot:,}")
@@ -184,11 +185,11 @@ class Demo:
     def _wait(self, look: Callable[[], Any], otherwise: str) -> Any:
         """Poll ``look`` until its result is not None, and return it. ``otherwise`` is the text of the TimeoutError."""
         until_s = time.monotonic() + PATIENCE_S
-        while (found := look()) is None:
+        while (result := look()) is None:
             if time.monotonic() > until_s:
                 raise TimeoutError(f"{otherwise} within {PATIENCE_S:.0f} s")
             time.sleep(0.02)
-        return found
+        return result
 
 
 def main() -> int:

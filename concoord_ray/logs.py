@@ -1,7 +1,7 @@
 """Send each process's log messages to its console, and over the network to a log daemon or a terminal.
 
-A log daemon listens on a port (``LogReceiver``), with TLS if ``RAY_USE_TLS`` is set. A terminal that shows a member's
-log opens no port: it fetches the member's lines through Ray (``ProcessLog.read``).
+A log daemon listens on a port (``classic.log_receiver``), with TLS if ``RAY_USE_TLS`` is set. A terminal that shows a
+member's log opens no port: it fetches the member's lines through Ray (``ProcessLog.read``).
 
 A line is one JSON object (``Line``) and a newline. Lines in flight are lost if a connection breaks.
 Data from the network is never unpickled, and reaches a terminal only with control characters escaped.
@@ -12,19 +12,16 @@ says how many.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import queue
 import secrets
 import select
 import socket
-import ssl
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
-from itertools import islice
+from collections.abc import Iterable
 from logging.handlers import SocketHandler
 from typing import Annotated, Any, NamedTuple
 
@@ -32,10 +29,7 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
-from concoord_ray.net.frames import NO_TLS, TLS_HELLO
 from concoord_ray.net.handshake import Address
-from concoord_ray.net.sockets import ServerThread, bind, notice_death
 from concoord_ray.net.tls import load_tls_contexts
 
 logger = logging.getLogger(__name__)
@@ -46,7 +40,6 @@ DEFAULT_PORT = 12000
 LEVEL_VARIABLE = "CONCOORD_LOG_LEVEL"
 _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
-_MAX_LINE_BYTES = 64 << 10
 _MAX_TEXT = 8 << 10
 _QUEUE_LINES = 4000
 #: The number of recent lines that a process keeps, for a new receiver and for a terminal's next ``read``.
@@ -54,16 +47,12 @@ _RECENT_LINES = 2000
 
 #: A connection is closed when its peer has read nothing for this long. The timeout is generous because the peer may be
 #: a paused terminal.
-_PEER_TIMEOUT_S = 60.0
+PEER_TIMEOUT_S = 60.0
 _RECONNECT_S = (0.1, 5.0)
 #: How long an exiting process waits for its queued lines to be sent.
 _FLUSH_S = 1.0
 #: After this time without a connection, a ``NetworkHandler`` with ``gives_up`` removes itself.
 _GIVE_UP_S = 30.0
-
-_MAX_SENDERS = 1000
-_REPORT_JUNK_EVERY_S = 10.0
-_SAME_TLS = "Set RAY_USE_TLS alike on both sides, with certificates of one CA."
 
 
 class Line(msgspec.Struct, frozen=True):
@@ -76,7 +65,7 @@ class Line(msgspec.Struct, frozen=True):
     source: str = ""
 
 
-_decode = msgspec.json.Decoder(Line).decode
+decode_line = msgspec.json.Decoder(Line).decode
 
 
 class LogPosition(NamedTuple):
@@ -97,8 +86,8 @@ class LogExcerpt(NamedTuple):
 
     def records(self) -> list[logging.LogRecord]:
         """Return the lines as records that are safe to print, after a warning if lines were missed."""
-        gap = [_own_record(f"{self.missed} log lines came too fast, and were dropped")] if self.missed else []
-        return gap + [_record(_decode(line)) for line in self.lines]
+        gap = [own_record(f"{self.missed} log lines came too fast, and were dropped")] if self.missed else []
+        return gap + [record_of(decode_line(line)) for line in self.lines]
 
 
 def level_of(name: str) -> int:
@@ -107,9 +96,6 @@ def level_of(name: str) -> int:
     if not isinstance(level, int):
         raise ConfigurationError(f"log level {name!r}: use DEBUG, INFO, WARNING, ERROR or CRITICAL.")
     return level
-
-
-# Sending.
 
 
 class _Encoder:
@@ -139,6 +125,7 @@ class _Recent(logging.Handler):
         self._count = 0
 
     def read(self, after: LogPosition, level: int) -> LogExcerpt:
+        """Return the kept lines of at least ``level`` that follow ``after``; all if that is another process's."""
         assert self.lock is not None
         with self.lock:
             kept = list(self._lines)
@@ -174,7 +161,8 @@ class NetworkHandler(SocketHandler):
         self._pid = os.getpid()
         self._lines: queue.Queue[bytes] = queue.Queue()
         self._dropped = 0
-        self._is_closed = self._is_failing = False
+        self._is_closed = False
+        self._is_failing = False
         for line in recent:
             self._lines.put(line)
         threading.Thread(target=self._run, name=f"concoord-log-to-{where}", daemon=True).start()
@@ -184,7 +172,8 @@ class NetworkHandler(SocketHandler):
         return self._encoder.encode(record)
 
     @override
-    def makeSocket(self, timeout: float = _PEER_TIMEOUT_S) -> socket.socket:
+    def makeSocket(self, timeout: float = PEER_TIMEOUT_S) -> socket.socket:
+        """Connect. ``SocketHandler`` swallows errors, so ``_fault`` keeps the reason for the next failure."""
         self._fault = ""
         try:
             plain = super().makeSocket(timeout)
@@ -218,6 +207,7 @@ class NetworkHandler(SocketHandler):
         logging.Handler.close(self)
 
     def _run(self) -> None:
+        """Send the queued lines, until ``close`` queues an empty one or the handler gives up."""
         while (line := self._lines.get()) and self._deliver(line):
             self._lines.task_done()
             if self._dropped and self._lines.empty():
@@ -234,11 +224,13 @@ class NetworkHandler(SocketHandler):
             if self.sock is not None and _is_readable(self.sock):  # A receiver never sends, so it has closed.
                 self.sock.close()
                 self.sock = None
-            super().send(line)
+            super().send(line)  # ``SocketHandler`` connects if need be, and drops its socket after an error.
             was_failing = self._is_failing
             self._is_failing = self.sock is None
-            if not self._is_failing or (self._gives_up and time.monotonic() - began_s > _GIVE_UP_S):
-                return not self._is_failing
+            if not self._is_failing:
+                return True
+            if self._gives_up and time.monotonic() - began_s > _GIVE_UP_S:
+                return False
             if not was_failing:
                 logger.warning("cannot send the log to %s (%s); retrying", self._where, self._fault)
             time.sleep(self.retryStart)
@@ -249,9 +241,6 @@ def _is_readable(connection: socket.socket) -> bool:
     poll = select.poll()
     poll.register(connection, select.POLLIN)
     return bool(poll.poll(0))
-
-
-# Logging in each process of an ensemble.
 
 
 class ProcessLog:
@@ -267,20 +256,20 @@ class ProcessLog:
         self._recent = _Recent(self._encoder)
         self._network: dict[Address, NetworkHandler] = {}
         logging.basicConfig(format=_FORMAT)
-        wrong = ""
+        level_error = ""
         try:
             self._level = level_of(level or os.environ.get(LEVEL_VARIABLE) or "WARNING")
         except ConfigurationError as error:
             self._level = logging.WARNING
-            wrong = str(error)
+            level_error = str(error)
         for handler in logging.getLogger().handlers:
             handler.setLevel(self._level)
         logging.getLogger().setLevel(self._level)
         # A later receiver may want more than the console shows.
         _package.setLevel(min(self._level, logging.INFO))
         logging.getLogger().addHandler(self._recent)
-        if wrong:
-            logger.warning("%s: %s", LEVEL_VARIABLE, wrong)
+        if level_error:
+            logger.warning("%s: %s", LEVEL_VARIABLE, level_error)
         if log_to:
             self.send_to(log_to, logging.getLevelName(_package.level), gives_up=False)
 
@@ -314,153 +303,8 @@ class ProcessLog:
         return self._recent.read(after, number)
 
 
-# Receiving.
-
-
-class LogReceiver:
-    """Receives log lines from many senders in its own thread, and calls ``handle`` in that thread for each record.
-
-    A record is an ordinary ``logging.LogRecord`` with one more attribute, ``source``, which describes its process.
-    While ``handle`` blocks, the receiver reads nothing, and lines queue up in the senders.
-
-    With ``RAY_USE_TLS``, only senders with a certificate of the cluster's CA are accepted. Otherwise any sender is.
-    """
-
-    def __init__(self, host: str, port: int, handle: Callable[[logging.LogRecord], None]) -> None:
-        """Start to listen; port 0 is any free one. Raises ConfigurationError if that fails."""
-        self._handle = handle
-        contexts = load_tls_contexts()
-        self.tls = contexts.listening if contexts else None
-        self._socket = bind(host, port)
-        #: The address on which it listens.
-        self.address = Address(*self._socket.getsockname()[:2])
-        self._senders: dict[_Sender, None] = {}
-        self._junk = 0
-        self._is_junk_told = False
-        self._loop = asyncio.new_event_loop()
-        self._thread = ServerThread(f"concoord-logs-{self.address.port}", self._serve, self._loop)
-
-    def close(self) -> None:
-        """Stop listening, and close all connections."""
-        self._thread.close(_FLUSH_S)
-
-    async def _serve(self, is_closed: asyncio.Event) -> None:
-        server = await self._loop.create_server(lambda: _Sender(self), sock=self._socket)
-        await is_closed.wait()
-        server.close()
-        for sender in list(self._senders):
-            sender.cut()
-        await asyncio.sleep(0)  # Transports close in the loop's next iteration.
-        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
-
-    def opened(self, sender: _Sender) -> None:
-        """Add a connection. If there are too many, close an old one, if possible one without a valid log line yet.
-
-        A sender connects again for its next line. The newer half is spared, since their first lines may be under way.
-        """
-        self._senders[sender] = None
-        if len(self._senders) > _MAX_SENDERS:
-            min(islice(self._senders, _MAX_SENDERS // 2), key=lambda each: each.is_known).cut()
-
-    def closed(self, sender: _Sender) -> None:
-        """Remove a connection."""
-        self._senders.pop(sender, None)
-
-    def take(self, data: bytes, peer: str) -> bool:
-        """Handle one line; return False if it is not a log line."""
-        try:
-            line = _decode(data)
-        except (ValueError, RecursionError) as error:  # msgspec's errors and broken UTF-8 are ValueErrors.
-            self.refuse(f"{peer} sent {data[:80]!r}: {error}")
-            return False
-        self._handle(_record(line))
-        return True
-
-    def refuse(self, what: str) -> None:
-        """Count an invalid input, described by ``what``. Report it now, unless another was reported a moment ago."""
-        self._junk += 1
-        if not self._is_junk_told:
-            self._tell_junk(what)
-
-    def _tell_junk(self, last: str) -> None:
-        """Report the invalid lines received so far. Later ones are reported after ``_REPORT_JUNK_EVERY_S``."""
-        junk = self._junk
-        self._junk = 0
-        self._is_junk_told = True
-        self._loop.call_later(_REPORT_JUNK_EVERY_S, self._tell_more_junk)
-        self._handle(_own_record(f"received {junk} that {'is' if junk == 1 else 'are'} no log line: {last}"))
-
-    def _tell_more_junk(self) -> None:
-        self._is_junk_told = False
-        if self._junk:
-            self._tell_junk("further invalid lines")
-
-
-class _Sender(asyncio.Protocol):
-    def __init__(self, receiver: LogReceiver) -> None:
-        self._receiver = receiver
-        self._buffer = b""
-        #: Whether the rest of a line that is too long is being dropped.
-        self._is_skipping = False
-        self._securing: asyncio.Task[None] | None = None
-        self.is_known = False
-
-    @override
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
-        notice_death(transport.get_extra_info("socket"), _PEER_TIMEOUT_S)
-        host, port, *_ = transport.get_extra_info("peername") or ("somebody", 0)
-        self._peer = str(Address(host, port))
-        if self._receiver.tls is not None:
-            transport.pause_reading()
-            self._securing = asyncio.get_running_loop().create_task(self._secure(self._receiver.tls))
-        self._receiver.opened(self)
-
-    async def _secure(self, tls: ssl.SSLContext) -> None:
-        """Run the TLS handshake. ``create_server(ssl=...)`` could run it too, but would hide every failure."""
-        # Python 3.10 goes on reading after a pause in ``connection_made``. So ``start_tls`` has to pause anew.
-        self._transport.resume_reading()
-        try:
-            self._secured = await asyncio.get_running_loop().start_tls(
-                self._transport, self, tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
-            )
-        except OSError as error:
-            self._receiver.refuse(f"TLS with {self._peer} failed ({error!r}). {_SAME_TLS}")
-            self.cut()
-
-    @override
-    def connection_lost(self, _: Exception | None) -> None:
-        self._receiver.closed(self)
-
-    @override
-    def data_received(self, data: bytes) -> None:
-        if not self.is_known and data.startswith(TLS_HELLO):
-            self._receiver.refuse(f"{self._peer} uses TLS, and this process does not. {_SAME_TLS}")
-            self._transport.write(NO_TLS)
-            self._transport.close()
-            return
-        *lines, self._buffer = (self._buffer + data).split(b"\n")
-        if lines and self._is_skipping:
-            lines[0] = b""  # Reported already, when it became too long.
-            self._is_skipping = False
-        for line in lines:
-            if line.strip():
-                self.is_known |= self._receiver.take(line, self._peer)
-        if len(self._buffer) > _MAX_LINE_BYTES:
-            if not self._is_skipping:
-                self._receiver.take(self._buffer[:_MAX_LINE_BYTES] + b"...", self._peer)
-            self._buffer = b""
-            self._is_skipping = True
-
-    def cut(self) -> None:
-        self._transport.abort()
-        self._receiver.closed(self)
-        if self._securing is not None:
-            self._securing.cancel()
-
-
-def _record(line: Line) -> logging.LogRecord:
+def record_of(line: Line) -> logging.LogRecord:
+    """Return a line as a record that is safe to print."""
     return logging.makeLogRecord(
         {
             "name": printable(line.logger),
@@ -474,8 +318,9 @@ def _record(line: Line) -> logging.LogRecord:
     )
 
 
-def _own_record(text: str) -> logging.LogRecord:
-    return _record(Line(time.time(), logging.WARNING, __name__, text, "logdaemon"))
+def own_record(text: str) -> logging.LogRecord:
+    """Return a warning of the receiving side itself."""
+    return record_of(Line(time.time(), logging.WARNING, __name__, text, "logdaemon"))
 
 
 def printable(text: str, allowed: str = "") -> str:
@@ -483,5 +328,6 @@ def printable(text: str, allowed: str = "") -> str:
     if text.isprintable():
         return text
     return "".join(
-        each if each.isprintable() or each in allowed else each.encode("unicode_escape").decode() for each in text
+        character if character.isprintable() or character in allowed else character.encode("unicode_escape").decode()
+        for character in text
     )

@@ -21,12 +21,12 @@ def resolve(part: str) -> list[Address]:
     if part.endswith(f":{address.port}") or part == "localhost" or ip_version(address.host):
         return [address]
     resolver = _resolver(part)
-    found = _look_up(resolver, f"_concoord._tcp.{part}", "SRV")
-    ordered = sorted(found, key=lambda each: (each.priority, -each.weight))
-    named = [(each.target.to_text(omit_final_dot=True), each.port) for each in ordered] or [(part, DEFAULT_PORT)]
+    services = _look_up(resolver, f"_concoord._tcp.{part}", "SRV")
+    services.sort(key=lambda service: (service.priority, -service.weight))
+    targets = [(service.target.to_text(omit_final_dot=True), service.port) for service in services]
     endpoints = []
-    for name, port in named:
-        hosts = [each.address for kind in ("A", "AAAA") for each in _look_up(resolver, name, kind)]
+    for name, port in targets or [(part, DEFAULT_PORT)]:
+        hosts = [record.address for kind in ("A", "AAAA") for record in _look_up(resolver, name, kind)]
         endpoints += [Address(host, port) for host in hosts or [name]]  # Names without records may be in /etc/hosts.
     return endpoints
 

@@ -30,7 +30,7 @@ from typing import Any
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from concoord_ray.classic.proxy_writer import proxy_source
+from concoord_ray.classic.proxy_source import proxy_source
 from concoord_ray.classic.user_classes import ClassLocation, load, locate
 from concoord_ray.errors import ConfigurationError
 
@@ -103,15 +103,13 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
     version = metadata.version(_OURS)
     if "+" in version:
         raise ConfigurationError("A bundle cannot create bundles: run this where concoord_ray is installed.")
-    distributions = needed_by(*_CLIENT_PACKAGES)
-    if kind == "server":
-        distributions = needed_by(f"{_OURS}[dns]")
-        for name in (canonicalize_name(_OURS), *needed_by("ray")):
-            distributions.pop(name, None)
     files = dict(_package_files())
     licences: dict[str, bytes] = {}
-    for path, content in itertools.chain.from_iterable(map(_files_of, distributions.values())):
-        (licences if ".dist-info/" in path else files)[path] = content
+    for path, content in itertools.chain.from_iterable(map(_files_of, _dependencies(kind))):
+        if ".dist-info/" in path:
+            licences[path] = content
+        else:
+            files[path] = content
     for path, content in _files_of_objects(objects):
         if files.setdefault(path, content) != content:
             raise ConfigurationError(f"{path} would be in the bundle twice, with different contents: rename one.")
@@ -119,26 +117,49 @@ def write_bundle(kind: str, folder: Path, objects: Iterable[str] = ()) -> Path:
         files["concoord"] = _COMMAND.encode()
     digest = hashlib.sha256(b"".join(name.encode() + content for name, content in sorted(files.items()))).hexdigest()
     version = f"{version}+{kind}.{digest[:8]}"
-    about = f"{_OURS}-{version}.dist-info"
-    for path, content in licences.items():
-        distribution, _, rest = path.partition(".dist-info/")
-        files[f"{about}/licenses/{distribution}/{rest.removeprefix('licenses/')}"] = content
-    tag = f"cp{sys.version_info.major}{sys.version_info.minor}"
-    tag = f"{tag}-{tag}-{re.sub(r'[-.]', '_', sysconfig.get_platform())}"
-    files[f"{about}/METADATA"] = f"Metadata-Version: 2.1\nName: {_OURS}\nVersion: {version}\n".encode()
-    files[f"{about}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: {_OURS}\nRoot-Is-Purelib: false\nTag: {tag}\n".encode()
-    files[f"{about}/RECORD"] = _record(files, f"{about}/RECORD")
+    tag = _wheel_tag()
+    _add_metadata(files, version, tag, licences)
     folder.mkdir(parents=True, exist_ok=True)
     for earlier in folder.glob(f"{_OURS}-*+{kind}.*.whl"):
         earlier.unlink()
     archive = folder / f"{_OURS}-{version}-{tag}.whl"
+    _write_zip(archive, files)
+    return archive
+
+
+def _dependencies(kind: str) -> list[metadata.Distribution]:
+    """Return the distributions that go into a bundle. A server has Ray installed, with all that Ray needs."""
+    if kind != "server":
+        return list(needed_by(*_CLIENT_PACKAGES).values())
+    left_out = {canonicalize_name(_OURS), *needed_by("ray")}
+    return [distribution for name, distribution in needed_by(f"{_OURS}[dns]").items() if name not in left_out]
+
+
+def _wheel_tag() -> str:
+    """Return the tag for this Python and kind of machine, such as "cp311-cp311-linux_x86_64"."""
+    python = f"cp{sys.version_info.major}{sys.version_info.minor}"
+    return f"{python}-{python}-{re.sub(r'[-.]', '_', sysconfig.get_platform())}"
+
+
+def _add_metadata(files: dict[str, bytes], version: str, tag: str, licences: dict[str, bytes]) -> None:
+    """Add the ``.dist-info`` directory that makes ``files`` a wheel, with the licences of the dependencies."""
+    about = f"{_OURS}-{version}.dist-info"
+    for path, content in licences.items():
+        distribution, _, rest = path.partition(".dist-info/")
+        files[f"{about}/licenses/{distribution}/{rest.removeprefix('licenses/')}"] = content
+    files[f"{about}/METADATA"] = f"Metadata-Version: 2.1\nName: {_OURS}\nVersion: {version}\n".encode()
+    files[f"{about}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: {_OURS}\nRoot-Is-Purelib: false\nTag: {tag}\n".encode()
+    files[f"{about}/RECORD"] = _record(files, f"{about}/RECORD")
+
+
+def _write_zip(archive: Path, files: dict[str, bytes]) -> None:
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as writing:
         for path, content in sorted(files.items()):
             entry = zipfile.ZipInfo(path, _TIME)
             entry.compress_type = zipfile.ZIP_DEFLATED
-            entry.external_attr = (0o100755 if path == "concoord" else 0o100644) << 16
+            mode = 0o100755 if path == "concoord" else 0o100644
+            entry.external_attr = mode << 16  # A zip file has the Unix mode in the upper half.
             writing.writestr(entry, content)
-    return archive
 
 
 def _package_files() -> Iterator[tuple[str, bytes]]:
@@ -153,13 +174,14 @@ def _files_of_objects(objects: Iterable[str]) -> Iterator[tuple[str, bytes]]:
     """Yield the modules of the user's classes, and their proxies."""
     for location in map(locate, objects):
         cls = load(location)
-        top = location.module.partition(".")[0]
-        if location.top is not None and top in sys.stdlib_module_names:
-            raise ConfigurationError(
-                f"In a bundle {location.source} would hide Python's own module {top!r}: rename it."
-            )
-        for file in _modules(location) if location.top is not None else ():
-            yield file.relative_to(location.root).as_posix(), file.read_bytes()
+        if location.top is not None:  # Otherwise the class is shipped or installed, and only its proxy goes in.
+            top = location.module.partition(".")[0]
+            if top in sys.stdlib_module_names:
+                raise ConfigurationError(
+                    f"In a bundle {location.source} would hide Python's own module {top!r}: rename it."
+                )
+            for file in _modules(location):
+                yield file.relative_to(location.root).as_posix(), file.read_bytes()
         proxy = location.proxy.read_text("utf-8") if location.proxy.is_file() else proxy_source(cls, location.name)
         if f"class {location.class_name}(" not in proxy:
             raise ConfigurationError(
@@ -197,33 +219,34 @@ def _imported(file: Path, package: str) -> Iterator[str]:
     """Yield each name that ``file`` imports. ``from a import b`` yields "a.b", since ``b`` may be a module."""
     for node in ast.walk(ast.parse(file.read_bytes(), str(file))):
         if isinstance(node, ast.Import):
-            yield from (each.name for each in node.names)
+            yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             module = resolve_name("." * node.level + (node.module or ""), package)
-            yield from (f"{module}.{each.name}" for each in node.names)
+            yield from (f"{module}.{alias.name}" for alias in node.names)
 
 
 def needed_by(*requirements: str) -> dict[str, metadata.Distribution]:
     """Return the installed distributions that ``requirements`` name or depend on, even indirectly, by their names."""
-    found: dict[str, metadata.Distribution] = {}
+    needed: dict[str, metadata.Distribution] = {}
     waiting = list(map(Requirement, requirements))
     while waiting:
         asked = waiting.pop()
         name = canonicalize_name(asked.name)
         distribution = next(iter(metadata.distributions(name=name)), None)
-        if distribution is None or (name in found and not asked.extras):
+        if distribution is None or (name in needed and not asked.extras):
             continue
-        found[name] = distribution
+        needed[name] = distribution
         environments = [{"extra": extra} for extra in ("", *asked.extras)]
         waiting += [
-            each
-            for each in map(Requirement, distribution.requires or ())
-            if each.marker is None or any(map(each.marker.evaluate, environments))
+            requirement
+            for requirement in map(Requirement, distribution.requires or ())
+            if requirement.marker is None or any(map(requirement.marker.evaluate, environments))
         ]
-    return found
+    return needed
 
 
 def _files_of(distribution: metadata.Distribution) -> Iterator[tuple[str, bytes]]:
+    """Yield the files of a distribution that may be imported, and its licences."""
     for file in distribution.files or ():
         path = file.as_posix()
         if _LICENCE.search(path) or not (".dist-info/" in path or _LEFT_OUT.search(path)):
@@ -231,6 +254,7 @@ def _files_of(distribution: metadata.Distribution) -> Iterator[tuple[str, bytes]
 
 
 def _record(files: dict[str, bytes], own: str) -> bytes:
+    """Return a wheel's RECORD, which lists every file with its hash. ``own`` is the path of the RECORD itself."""
     lines = []
     for path, content in sorted(files.items()):
         digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=").decode()

@@ -69,7 +69,7 @@ class Endpoints:
         self._leased = _Leased()
 
     def __repr__(self) -> str:
-        return f"<Endpoints {', '.join(f'{each.host}:{each.port}' for each in self.listed())}>"
+        return f"<Endpoints {', '.join(f'{served.host}:{served.port}' for served in self.listed())}>"
 
     def add(self, host: str, port: int, object_name: str, domain: str = "") -> None:
         """List an address until the caller's session ends. Safe to repeat."""
@@ -84,7 +84,7 @@ class Endpoints:
     @readonly
     def listed(self) -> list[Served]:
         """Return all distinct addresses, sorted. If two sessions list an address, return the later one's entry."""
-        latest = {address: each for served in self._leased.served.values() for address, each in served.items()}
+        latest = {address: entry for served in self._leased.served.values() for address, entry in served.items()}
         return [latest[address] for address in sorted(latest)]
 
     @readonly
@@ -115,25 +115,27 @@ class Listing:
         """Remove the address from the list. If the ensemble does not answer in time, the session's end removes it."""
         self._is_closed.set()
         self._thread.join(_CALL_TIMEOUT_S)
+        served = self._served
         try:
             client = self._client()
-            _call(client, _find(client), "remove", *self._served[:2])
+            _call(client, _find(client), "remove", served.host, served.port)
         except ConcoordError as error:
-            logger.info("%s:%d stays listed until the session ends: %s", *self._served[:2], error)
+            logger.info("%s:%d stays listed until the session ends: %s", served.host, served.port, error)
 
     def _keep_listed(self) -> None:
         failures = 0
         while not self._is_closed.is_set():
             try:
                 client = self._client()
-                info = _create(client)
+                info = _find_or_create(client)
                 if not _call(client, info, "has", *self._served):
                     _call(client, info, "add", *self._served)
                 failures = 0
             except ConcoordError as error:
                 failures += 1
                 if failures == _WARN_AFTER_FAILURES:
-                    logger.warning("%s:%d is not listed in its ensemble, trying again: %s", *self._served[:2], error)
+                    text = "%s:%d is not listed in its ensemble, trying again: %s"
+                    logger.warning(text, self._served.host, self._served.port, error)
             self._is_closed.wait(_LOOK_AGAIN_S)
 
 
@@ -156,7 +158,7 @@ def _find(client: Client) -> ObjectInfo:
     return info
 
 
-def _create(client: Client) -> ObjectInfo:
+def _find_or_create(client: Client) -> ObjectInfo:
     """Return the description of the ensemble's ``Endpoints`` object, creating that object if it does not exist."""
     try:
         return _find(client)

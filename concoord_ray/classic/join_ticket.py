@@ -60,9 +60,11 @@ logger = logging.getLogger(__name__)
 DEFAULT_TIMEOUT_S = 60.0
 
 TOKEN_VARIABLE = "CONCOORD_TOKEN"
-#: Timeout for one address, and the shortest and longest pause before all are tried again.
+#: Timeout for one address.
 _ATTEMPT_S = 3.0
-_AGAIN_S = (0.05, 1.0)
+#: The pause before all addresses are tried again doubles from the first value to the second.
+_SHORTEST_PAUSE_S = 0.05
+_LONGEST_PAUSE_S = 1.0
 #: If ``fetch_ticket`` has no ticket after this long, it logs a warning with the reason.
 _SILENT_S = 2.0
 #: Rounds of key derivation, which make each guess at a token cost some 50 ms.
@@ -141,17 +143,18 @@ def known_token(token: str | Token | None) -> Token:
     """
     if isinstance(token, Token):
         return token
-    return Token(_key(_text("security token", token or os.environ.get(TOKEN_VARIABLE) or users_token())))
+    text = token or os.environ.get(TOKEN_VARIABLE) or users_token()
+    return Token(_derive_key(_checked_string("security token", text)))
 
 
-def _text(what: str, value: Any) -> str:
+def _checked_string(what: str, value: Any) -> str:
     if not isinstance(value, str):
         raise ConfigurationError(f"The {what} must be a string, not {type(value).__name__}.")
     return value
 
 
 @functools.lru_cache(maxsize=16)
-def _key(token: str) -> bytes:
+def _derive_key(token: str) -> bytes:
     """Derive the handshake's secret from a security token. This is slow on purpose, to make guessing expensive."""
     return hashlib.pbkdf2_hmac("sha256", token.encode(errors="surrogatepass"), b"concoord_ray ticket", _KEY_ROUNDS)
 
@@ -208,6 +211,7 @@ class Endpoint(Handler):
 
     @override
     def received(self, connection: Connection, payloads: list[Payload]) -> None:
+        """Answer a client's request with an encrypted reply, and close the connection."""
         try:
             asked = _decode_ask(payloads[0] if isinstance(payloads[0], bytes) else b"").nonce
         except ValueError as error:  # msgspec's errors are ValueErrors.
@@ -258,9 +262,9 @@ def fetch_ticket(
     """
     token = known_token(token)
     begun_s = time.monotonic()
-    where = re.sub(r"\s*,\s*", ",", _text("address", where).strip())
+    where = re.sub(r"\s*,\s*", ",", _checked_string("address", where).strip())
     until_s = begun_s + timeout_s
-    pause_s = _AGAIN_S[0]
+    pause_s = _SHORTEST_PAUSE_S
     is_logged = False
     while True:
         reason = ""
@@ -288,7 +292,7 @@ def fetch_ticket(
             is_logged = True
             logger.warning("waiting for an ensemble at %s (%s)", where, reason)
         time.sleep(min(pause_s * random.uniform(0.5, 1.0), until_s - now_s))
-        pause_s = min(2 * pause_s, _AGAIN_S[1])
+        pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
 
 def _fetch(address: Address, token: Token, timeout_s: float) -> Ticket:

@@ -12,9 +12,10 @@ from typing import Any
 
 from typing_extensions import override
 
+from concoord_ray.classic.log_receiver import LogReceiver
 from concoord_ray.disk.durable_writes import open_privately
 from concoord_ray.errors import ConcoordError, ConfigurationError
-from concoord_ray.logs import DEFAULT_PORT, LogReceiver
+from concoord_ray.logs import DEFAULT_PORT
 
 _FORMAT = "%(asctime)s %(levelname)s [%(source)s] %(name)s: %(message)s"
 
@@ -80,8 +81,10 @@ class _Console(logging.StreamHandler):  # type: ignore[type-arg]  # Python 3.10 
     def handleError(self, _: logging.LogRecord) -> None:
         error = sys.exc_info()[1]
         if not self._ended.done():
-            is_left = isinstance(error, BrokenPipeError)
-            self._ended.set_exception(error if is_left else ConcoordError(f"The output cannot be written: {error}."))
+            has_reader_gone = isinstance(error, BrokenPipeError)
+            self._ended.set_exception(
+                error if has_reader_gone else ConcoordError(f"The output cannot be written: {error}.")
+            )
 
 
 class _File(RotatingFileHandler):

@@ -75,11 +75,11 @@ def private_directory(parent: Path) -> Path:
     directory = parent / f"concoord-{os.geteuid()}"
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = directory.lstat()
+        status = directory.lstat()
     except OSError as error:
         raise ConfigurationError(
             f"{directory} cannot be created: {error}. Name another place in RAY_TMPDIR."
         ) from error
-    if found.st_uid != os.geteuid() or found.st_mode & _OTHERS:
+    if status.st_uid != os.geteuid() or status.st_mode & _OTHERS:
         raise ConfigurationError(f"{directory} is not private to this user. Remove it, or set RAY_TMPDIR.")
     return directory

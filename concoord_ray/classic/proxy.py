@@ -1,23 +1,15 @@
 """Proxies, which let a process without Ray call replicated objects, given only an address of the ensemble.
 
-``concoord object`` writes a proxy class with the methods of a replicated class; ``Proxy`` is its base. A process has
-one ``ProxySession`` with each ensemble, however many proxies it has.
+``concoord object`` writes a proxy class with the methods of a replicated class. ``Proxy`` is its base, and the
+decorators at the end of this module make its methods. The connection is a ``ProxySession``.
 
-The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``join_ticket``)
-again only when no replica can be reached. If the ensemble has passed to another cluster, the session goes on there. If
-another ensemble has replaced it, proxies go on with the objects that have their names there. After a sudden loss or a
-recovery, one call first fails with SessionExpired, as it does with handles.
+If another ensemble has replaced the first, proxies go on with the objects that have their names there. After a sudden
+loss or a recovery, one call first fails with SessionExpired, as it does with handles.
 """
 
 from __future__ import annotations
 
-import atexit
-import contextlib
 import functools
-import os
-import socket
-import sys
-import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -26,8 +18,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, cast
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
-from concoord_ray.client.caller_names import current_owner, name_callers_by
+from concoord_ray.classic.join_ticket import Token, known_token
+from concoord_ray.classic.proxy_session import ProxySession, deadline_of, open_session, token_used_at
+from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import sent_arguments
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import MakeCall
@@ -38,164 +31,18 @@ from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
 from concoord_ray.pickling.sent_by_value import pin
 from concoord_ray.pickling.values import Reference, check_ensemble, encode
-from concoord_ray.protocol.commands import OWN, Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.version_compatibility import addition_in
-from concoord_ray.roles.member_directory import Directory
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.signatures import longest_wait_s
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: Timeout for asking an endpoint, while there is no leader, whether the ensemble still exists.
-_LOOK_S = 1.0
-#: Connecting waits at least this long for a leader, even if fetching the ticket has used up the timeout.
-_LEAST_S = 1.0
 #: Interval of look-ups of an object that does not exist yet.
 _LOOK_AGAIN_S = 0.2
 #: Timeout of ``repr`` and ``str``.
 _SHOW_S = 5.0
-
-
-class ProxySession:
-    """This process's session in one ensemble."""
-
-    def __init__(self, ticket: Ticket) -> None:
-        """Start a client for the ensemble of the ticket. Use ``connect``, which shares sessions."""
-        self._ticket = ticket
-        #: The addresses where the ensemble was found, with the token for each.
-        self.endpoints: dict[tuple[str, Token], None] = {}
-        self._lock = threading.Lock()
-        self._client = self._open(ticket.directory)
-
-    def __repr__(self) -> str:
-        return f"<connection to ensemble {self._ticket.boot.name!r} ({self._ticket.boot.ensemble})>"
-
-    @property
-    def client(self) -> Client:
-        """The session's client, reopened if it was closed. If the ensemble is gone, its calls raise NoSuchObject."""
-        client = self._client
-        if client.is_closed and not client.is_gone:
-            with self._lock:
-                if self._client is client:
-                    self._client = self._open(client.directory)
-            client = self._client
-        return client
-
-    def close(self) -> None:
-        """End the session. Everything that this process holds, such as locks, is released at once."""
-        self._client.close()
-
-    def found_at(self, where: str, token: Token, ticket: Ticket) -> None:
-        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``ticket``."""
-        self.endpoints[where, token] = None
-        self.client.learn(ticket.directory)
-
-    def forked(self) -> None:
-        """Drop the parent's client and sockets in a forked child, which lacks the client's threads.
-
-        The next call connects anew.
-        """
-        self._lock = threading.Lock()
-        _of_parents.append(self._client)
-        self._client.is_closed = True
-        for descriptor in self._client.descriptors():
-            with contextlib.suppress(OSError):
-                os.close(descriptor)
-
-    def _open(self, directory: Directory) -> Client:
-        client = Client(
-            self._ticket.boot,
-            None,
-            f"pid {os.getpid()} on {socket.gethostname()}",
-            is_current=self._is_current,
-        )
-        client.learn(directory)
-        client.start()
-        return client
-
-    def _is_current(self) -> bool:
-        """Refresh the members' addresses from the known endpoints. Return False if only other ensembles answer there.
-
-        The client calls this while it finds no leader.
-        """
-        other = ""
-        for where, token in list(self.endpoints):
-            with contextlib.suppress(ConcoordError):  # The client asks again soon.
-                ticket = fetch_ticket(where, token=token, timeout_s=_LOOK_S)
-                if _key(ticket) == _key(self._ticket):
-                    self._client.learn(ticket.directory)
-                    return True
-                other = ticket.boot.ensemble
-        self._client.tracker.replaced_by(other)
-        return not other
-
-
-_connections: dict[tuple[str, bytes], ProxySession] = {}
-#: In a forked child: its parent's clients, referenced so that they are not finalized here.
-_of_parents: list[Client] = []
-_lock = threading.Lock()
-
-
-def _key(ticket: Ticket) -> tuple[str, bytes]:
-    """Return what the runs have in common that one client can call."""
-    return ticket.boot.ensemble, ticket.boot.secret
-
-
-def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> ProxySession:
-    """Return this process's connection to the ensemble at an address, opened if need be.
-
-    ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
-    ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost after that time, Unauthorized for a wrong token, and
-    ConfigurationError for an invalid address or wrong TLS settings.
-    """
-    token = known_token(token)
-    return _connect(where, token, _until_s(timeout_s))[0]
-
-
-def _until_s(timeout_s: float | None) -> float:
-    return time.monotonic() + (DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
-
-
-def _connect(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ticket]:
-    ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
-    if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
-        from concoord_ray.ray_private.running_task import TASKS  # noqa: PLC0415
-        from concoord_ray.ray_private.worker import is_worker  # noqa: PLC0415
-
-        if is_worker():
-            name_callers_by(TASKS)
-    with _lock:
-        connection = _connections.get(_key(ticket))
-        if connection is None or connection.client.is_gone:
-            connection = ProxySession(ticket)
-            for key, known in reversed(list(_connections.items())):  # The latest comes first, and counts.
-                if known.client.boot.name == ticket.boot.name:
-                    old, is_own = known.client.tracker, known.client.pid == os.getpid()  # Else it is a parent's.
-                    connection.client.tracker.inherit_loss(old.last_used, old.left_session if is_own else OWN)
-                    if known.client.is_gone:
-                        del _connections[key]
-            _connections[_key(ticket)] = connection
-    connection.found_at(where, token, ticket)
-    connection.client.wait_until_open(max(_LEAST_S, until_s - time.monotonic()))
-    return connection, ticket
-
-
-def _close_all() -> None:
-    for connection in list(_connections.values()):
-        connection.close()
-
-
-def _forked() -> None:
-    global _lock  # noqa: PLW0603  # It may have been held at the fork.
-    _lock = threading.Lock()
-    for connection in _connections.values():
-        connection.forked()
-
-
-atexit.register(_close_all)
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
 
 
 class _ProxiedObject(NamedTuple):
@@ -300,7 +147,7 @@ class Proxy(HandleBase, Reference):
     def _concoord_call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Call a method and wait for its result. Raises what the method raised."""
         flags = self._concoord_target.flags.get(method, MethodFlag.PLAIN)
-        if flags and flags & MethodFlag.IN_CALLER:
+        if flags and flags & MethodFlag.IN_CALLER:  # ``&`` on an IntFlag is slow, and a plain method has no flags.
             return self.concoord_in_caller(method)(*args, **kwargs)
         return self._concoord_ask(lambda target, client: _call(target, client, method, args, kwargs))
 
@@ -330,8 +177,8 @@ class Proxy(HandleBase, Reference):
     def _concoord_find(self) -> _ProxiedObject:
         """Connect, wait until the proxy's object exists, and return it. Raises NoSuchObject after the timeout."""
         where, token, timeout = self._concoord_endpoint
-        until_s = _until_s(timeout)
-        connection, ticket = _connect(where, token, until_s)
+        until_s = deadline_of(timeout)
+        connection, ticket = open_session(where, token, until_s)
         name = self._concoord_object or ticket.object_name
         info = ticket.object
         while info is None or (name and name != info.name):
@@ -355,7 +202,8 @@ class Proxy(HandleBase, Reference):
         try:
             return self._concoord_ask(show)
         except ConcoordError as error:  # Tracebacks and debuggers call ``repr``, so it must not raise.
-            return f"<{type(self).__name__} at {self._concoord_endpoint[0]}: {type(error).__name__}: {error}>"
+            where, _, _ = self._concoord_endpoint
+            return f"<{type(self).__name__} at {where}: {type(error).__name__}: {error}>"
 
     # Internal to the package.
 
@@ -382,8 +230,7 @@ class Proxy(HandleBase, Reference):
 
 def _connected(cls: type[Proxy], where: str, timeout: float | None) -> Proxy:
     """Unpickle a proxy. Reuse the security token for ``where`` if this process, or its fork parent, had one."""
-    known = dict(each for connection in _connections.values() for each in connection.endpoints)
-    return cls(where, token=known.get(where), timeout=timeout)
+    return cls(where, token=token_used_at(where), timeout=timeout)
 
 
 def _call(target: _ProxiedObject, client: Client, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -398,15 +245,16 @@ def _find_object(client: Client, name: str) -> ObjectInfo:
     if name:
         info: ObjectInfo = client.call(Lookup(name), readonly=True)
         return info
-    found = list(list_all(lambda command: client.call(command, readonly=True), ListObjects()))
-    if not found:
+    listed = list(list_all(lambda command: client.call(command, readonly=True), ListObjects()))
+    if not listed:
         raise NoSuchObject("The ensemble has no object with a name yet: start a 'concoord replica' with one.")
-    if len(found) > 1:
+    if len(listed) > 1:
         raise ConfigurationError(
-            f"The endpoint serves no particular object, and the ensemble has {len(found)} that have names: give the "
+            f"The endpoint serves no particular object, and the ensemble has {len(listed)} that have names: give the "
             f"address of a 'concoord replica', which has one."
         )
-    return _find_object(client, found[0][1])
+    ((_, only_name),) = listed
+    return _find_object(client, only_name)
 
 
 # Decorators of the methods that ``concoord object`` writes. Only arguments that the caller gave are sent, no defaults.
@@ -437,7 +285,7 @@ def leaves(method: Callable[P, T]) -> Callable[P, T]:
     """Make a proxy's ``__exit__``. The object gets the exception without its traceback, which cannot be sent."""
 
     def leave(proxy: Proxy, args: tuple[Any, ...], _: dict[str, Any]) -> Any:
-        error = args[1]
+        error = args[1]  # The arguments are the exception's type, the exception, and its traceback.
         try:
             encode(error)
         except Exception:  # Pickling a user's exception may raise anything.

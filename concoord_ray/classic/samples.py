@@ -201,8 +201,10 @@ class JobManager:
     def update(self, job: Any, key: str, value: Any) -> None:
         """Set a field of a scheduled job. Raises TypeError unless the job is a dict, or a dataclass with that field."""
         index = self._jobs.index(job)
-        found = self._jobs[index]
-        self._jobs[index] = {**found, key: value} if isinstance(found, dict) else replace(found, **{key: value})
+        scheduled = self._jobs[index]
+        self._jobs[index] = (
+            {**scheduled, key: value} if isinstance(scheduled, dict) else replace(scheduled, **{key: value})
+        )
 
     @readonly
     def list_jobs(self) -> list[Any]:
@@ -338,7 +340,7 @@ class _Presence(Event):
     @override
     def _release_scope(self, scope: Scope) -> None:
         """Remove the members that were added in ``scope``, which has ended."""
-        self.members = {member: each for member, each in self.members.items() if each != scope}
+        self.members = {member: its_scope for member, its_scope in self.members.items() if its_scope != scope}
         self.changed()
 
 
@@ -491,7 +493,9 @@ class MeshMembership:
     def wait(self, gname: Hashable, epoch: int | None = None, timeout: float | None = None) -> bool:
         """Wait until a group changes, or is not in ``epoch``. Return True, or False after ``timeout`` seconds."""
         group = self._groups[gname]
-        return True if epoch not in (None, group.epoch) else group.wait(timeout=timeout)
+        if epoch not in (None, group.epoch):
+            return True
+        return group.wait(timeout=timeout)
 
     def _state(self, gname: Hashable) -> tuple[list[Hashable], int]:
         group = self._groups[gname]
@@ -541,7 +545,7 @@ class NameserverCoord:
 
     def updatesubdomain(self, subdomain: str, nodes: dict[Any, Collection[Hashable]]) -> None:
         """Replace all nodes of a subdomain. ``nodes`` maps each type to a collection of nodes."""
-        self._nodes[self._full(subdomain)] = {kind: set(each) for kind, each in nodes.items() if each}
+        self._nodes[self._full(subdomain)] = {kind: set(of_kind) for kind, of_kind in nodes.items() if of_kind}
 
     @readonly
     def getnodes(self, subdomain: str) -> dict[Any, set[Hashable]]:

@@ -15,7 +15,7 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module, invalidate_caches
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, module_from_spec
@@ -51,7 +51,7 @@ class ClassLocation(NamedTuple):
     @property
     def folder(self) -> Path:
         """The directory for the class's proxy: next to the user's source file, or else the current directory."""
-        return _here() if self.top is None or self.source is None else self.source.parent
+        return _current_directory() if self.top is None or self.source is None else self.source.parent
 
     @property
     def proxy_module(self) -> str:
@@ -60,10 +60,10 @@ class ClassLocation(NamedTuple):
         The name is ``<module>proxy``, or ``<module><class>proxy`` if the proxy of another class has taken that name.
         """
         module = self.module.rpartition(".")[2] if self.top is None else self.module
-        first = ""
+        existing = ""
         with contextlib.suppress(OSError):  # No proxy exists yet. Other errors show when the proxy is written.
-            first = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
-        written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", first)
+            existing = (self.folder / f"{module.rpartition('.')[2]}proxy.py").read_text("utf-8", "replace")
+        written = re.match(r"# Written by: concoord object -o [\w.]+\.(\w+) ", existing)
         is_others = written is not None and written[1] != self.class_name
         return f"{module}{self.class_name.lower() if is_others else ''}proxy"
 
@@ -76,13 +76,16 @@ class ClassLocation(NamedTuple):
     def root(self) -> Path:
         """The directory that contains the user's top-level package or module, as it would appear on ``sys.path``."""
         if self.source is None:
-            return _here()
+            return _current_directory()
         if self.top is None:
             return self.source.parent
-        return self.source.parents[self.module.count(".") + (self.source.name == "__init__.py")]
+        depth = self.module.count(".")
+        if self.source.name == "__init__.py":  # The module is a package, with a directory of its own.
+            depth += 1
+        return self.source.parents[depth]
 
 
-def _here() -> Path:
+def _current_directory() -> Path:
     try:
         return Path.cwd()
     except FileNotFoundError as error:
@@ -97,19 +100,19 @@ def load_class(name: str) -> type:
 def locate(name: str) -> ClassLocation:
     """Find the module of a class without running it. Raises ConfigurationError if there is none."""
     parts = name.split(".")
-    odd = [part for part in parts if not part.isidentifier() or keyword.iskeyword(part)]
-    if len(parts) < 2 or odd:
-        why = f" Nothing in Python can be called {odd[0]!r}." if any(odd) else ""
-        raise ConfigurationError(f"{name!r} names no class: give module.Class, such as semaphore.Semaphore.{why}")
+    invalid = [part for part in parts if not part.isidentifier() or keyword.iskeyword(part)]
+    if len(parts) < 2 or invalid:
+        reason = f" Nothing in Python can be called {invalid[0]!r}." if any(invalid) else ""
+        raise ConfigurationError(f"{name!r} names no class: give module.Class, such as semaphore.Semaphore.{reason}")
     module = ".".join(parts[:-1])
     class_name = parts[-1]
     invalidate_caches()  # The module may have been written just now.
     if parts[0] != _OURS:
         for folder in ("", *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))):
             top = PathFinder.find_spec(parts[0], [folder])
-            found = top and _inside(top, parts[1:-1], name)
-            if found:
-                return ClassLocation(module, class_name, _source(found), top)
+            own_spec = top and _find_submodule(top, parts[1:-1], name)
+            if own_spec:
+                return ClassLocation(module, class_name, _source(own_spec), top)
     real = _shipped_module(module, class_name) or module
     try:
         spec = find_spec(real)
@@ -118,32 +121,32 @@ def locate(name: str) -> ClassLocation:
     if spec is None or spec.origin is None:
         raise ConfigurationError(
             f"There is no module {module!r} in this directory, on PYTHONPATH or among the objects that come with "
-            f"concoord_ray.{_meant(name, _shipped_names())}"
+            f"concoord_ray.{_did_you_mean(name, _shipped_names())}"
         )
     return ClassLocation(module, class_name, _source(spec), None)
 
 
 def load(place: ClassLocation) -> type:
     """Import the class that ``locate`` has found, and return it. Raises ConfigurationError if that fails."""
-    module, found = _look_up(place)
-    if isinstance(found, type):
-        return found
-    if found is not None:
-        raise ConfigurationError(f"{place.name} is not a class but an instance of {type(found).__name__}.")
+    module, named = _look_up(place)
+    if isinstance(named, type):
+        return named
+    if named is not None:
+        raise ConfigurationError(f"{place.name} is not a class but an instance of {type(named).__name__}.")
     classes = [name for name, member in vars(module).items() if isinstance(member, type)]
     others = f" It has {', '.join(classes[:_SHOWN_CLASSES])}." if classes else ""
     raise ConfigurationError(
         f"The module {place.module!r} ({place.source or module.__name__}) has no class {place.class_name!r}."
-        f"{_meant(place.class_name, classes) or others}"
+        f"{_did_you_mean(place.class_name, classes) or others}"
     )
 
 
 def load_function(name: str) -> Any:
     """Import the module of "module.function", and return the function. Raises ConfigurationError if that fails."""
-    found = _look_up(locate(name))[1] if "." in name else None
-    if not callable(found):
+    function = _look_up(locate(name))[1] if "." in name else None
+    if not callable(function):
         raise ConfigurationError(f"{name!r} names no function: give module.function.")
-    return found
+    return function
 
 
 def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
@@ -151,15 +154,15 @@ def _look_up(place: ClassLocation) -> tuple[ModuleType, Any]:
     real = _shipped_module(place.module, place.class_name) if place.top is None else None
     try:
         module = import_module(real or place.module) if place.top is None else _import(place.module, place.top)
-        found = getattr(module, place.class_name, None)
+        attribute = getattr(module, place.class_name, None)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # User code may raise anything, also SystemExit.
-        raise ConfigurationError(f"{place.module!r} cannot be imported: {_where_and_what(error, place)}.") from error
-    return module, found
+        raise ConfigurationError(f"{place.module!r} cannot be imported: {_error_as_line(error, place)}.") from error
+    return module, attribute
 
 
-def _inside(top: ModuleSpec, inner: list[str], name: str) -> ModuleSpec | None:
+def _find_submodule(top: ModuleSpec, inner: list[str], name: str) -> ModuleSpec | None:
     """Return the spec of the submodule of ``top`` at the path ``inner``; None if it is missing or a bare directory."""
     spec: ModuleSpec | None = top
     for part in inner:
@@ -186,15 +189,16 @@ def _import(name: str, top: ModuleSpec) -> ModuleType:
     if folder not in sys.path:
         sys.path.append(folder)  # The module may import its neighbours. Last, so that no standard module is hidden.
     if top.name in sys.stdlib_module_names:
-        import_module(top.name)
-    there = sys.modules.get(top.name)
-    if there is None or getattr(there.__spec__, "origin", None) == top.origin:
-        if there is None:
-            _execute(top, sys.modules)
+        import_module(top.name)  # So that the standard module has the name first.
+    loaded = sys.modules.get(top.name)
+    if loaded is None:
+        _execute(top, sys.modules)
+        return import_module(name)
+    if getattr(loaded.__spec__, "origin", None) == top.origin:
         return import_module(name)
     if name != top.name:
         raise ImportError(f"another package is called {top.name!r}, and is loaded already; rename this one")
-    return _execute(top, {})
+    return _execute(top, {})  # A user's ``queue.py``, for example, runs without an entry in ``sys.modules``.
 
 
 def _execute(spec: ModuleSpec, modules: dict[str, ModuleType]) -> ModuleType:
@@ -209,13 +213,13 @@ def _execute(spec: ModuleSpec, modules: dict[str, ModuleType]) -> ModuleType:
     return module
 
 
-def _where_and_what(error: BaseException, place: ClassLocation) -> str:
+def _error_as_line(error: BaseException, place: ClassLocation) -> str:
     """Format an exception as one line. Begin with the traceback's last location in the user's module, if any."""
-    what = f"{type(error).__name__}: {text_of(error)}".strip().splitlines()[0].rstrip(":.")
+    summary = f"{type(error).__name__}: {text_of(error)}".strip().splitlines()[0].rstrip(":.")
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}, line {error.lineno}: {type(error).__name__}: {error.msg}"
     lines = [frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(place.source)]
-    return f"{place.source}, line {lines[-1]}: {what}" if lines else what
+    return f"{place.source}, line {lines[-1]}: {summary}" if lines else summary
 
 
 # The objects that come with the package.
@@ -226,7 +230,7 @@ def _shipped_module(module: str, class_name: str) -> str | None:
 
     ``module`` may be this package's name for the module, ConCoord's name, or a bare name such as ``semaphore``.
     """
-    package = next((each for each in (objects, samples) if class_name in each.__all__), None)
+    package = next((package for package in (objects, samples) if class_name in package.__all__), None)
     if package is None:
         return None
     inner = module.removeprefix(f"{_OURS}.").removeprefix("concoord.").removeprefix("objects.").removeprefix("object.")
@@ -240,6 +244,6 @@ def _shipped_names() -> Iterator[str]:
         yield f"{name.lower()}.{name}"
 
 
-def _meant(name: str, names: Any) -> str:
+def _did_you_mean(name: str, names: Iterable[str]) -> str:
     close = difflib.get_close_matches(name, list(names), n=1)
     return f" Did you mean {close[0]}?" if close else ""

@@ -78,8 +78,10 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
             if missing not in _OPTIONAL:
                 raise
             name, requirement = _OPTIONAL[missing]
-            for each in [each for each, its in SUBCOMMANDS.items() if its == module]:
-                subparsers.add_parser(each, help=f"takes {name}, which is not installed: pip install {requirement}")
+            advice = f"takes {name}, which is not installed: pip install {requirement}"
+            for subcommand, its_module in SUBCOMMANDS.items():
+                if its_module == module:
+                    subparsers.add_parser(subcommand, help=advice)
             if command in SUBCOMMANDS:
                 raise ConfigurationError(
                     f"This requires {name}, which is not installed for {sys.executable}: pip install {requirement}"
@@ -92,18 +94,18 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
 
     Everybody on the machine can read arguments, and Ray lists them with its cluster's jobs.
     """
-    token = argparse.ArgumentParser(add_help=False, exit_on_error=False)
-    token.add_argument(*flags)
-    token.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # For "-dt TOKEN".
+    parser = argparse.ArgumentParser(add_help=False, exit_on_error=False)
+    parser.add_argument(*flags)
+    parser.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # For "-dt TOKEN".
     try:
-        found, others = token.parse_known_args(arguments)
+        parsed, others = parser.parse_known_args(arguments)
     except argparse.ArgumentError:  # The command's own parser reports it.
         return
-    if found.token:
+    if parsed.token:
         from concoord_ray.classic.join_ticket import TOKEN_VARIABLE  # noqa: PLC0415
 
-        os.environ[TOKEN_VARIABLE] = found.token
-        os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *found.debug])
+        os.environ[TOKEN_VARIABLE] = parsed.token
+        os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *parsed.debug])
 
 
 def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
@@ -113,9 +115,11 @@ def _choose_auth_mode(command: str | None, arguments: Sequence[str]) -> None:
     because neither ``--address`` nor ``RAY_ADDRESS`` is given. From Ray 2.61 on, "token" is Ray's own default in these
     cases. Earlier releases read ``RAY_AUTH_MODE`` only once, so call this function before Ray is imported.
     """
-    is_named = os.environ.get("RAY_ADDRESS") or any(each.startswith("--address") for each in arguments)
-    own = own_clusters()
-    if all(own.values()) and (own or (command in ("replica", "acceptor") and not is_named)):
+    is_named = os.environ.get("RAY_ADDRESS") or any(argument.startswith("--address") for argument in arguments)
+    may_start_cluster = command in ("replica", "acceptor") and not is_named
+    uses_token = own_clusters()
+    needs_token = all(uses_token.values()) if uses_token else may_start_cluster
+    if needs_token:
         os.environ.setdefault("RAY_AUTH_MODE", "token")
 
 
@@ -132,9 +136,9 @@ def _reserve_stdout() -> TextIO:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command, and return the exit code."""
-    is_process = arguments is None
+    is_process = arguments is None  # A test gives arguments, and keeps its signals, environment and output.
     arguments = sys.argv[1:] if arguments is None else arguments
-    command = next((each for each in arguments if not each.startswith("-")), None)
+    command = next((argument for argument in arguments if not argument.startswith("-")), None)
     results = sys.stdout
     try:
         if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback, and go on.

@@ -92,13 +92,7 @@ def _init(options: argparse.Namespace) -> int:
     left_s = max(1.0, until_s - time.monotonic())
     start = ensemble.take_over if options.take_over else ensemble.init
     started = start(options.name, timeout_s=left_s, **given)
-    config = started.config
-    print(
-        f"Ensemble {started.name!r} runs: acceptors {config.acceptors}, replicas {config.replicas}, "
-        f"registries {config.registries}, placement {config.placement}"
-        f"{f', storage {config.storage}' if config.storage else ''}"
-        f"{f', archive {config.archive}' if config.archive else ''}."
-    )
+    print(f"Ensemble {started.name!r} runs: {_settings_as_text(started.config)}.")
     until_s = min(until_s, time.monotonic() + _SETTLING_S)
     while not (status := started.status()).is_ready and time.monotonic() < until_s:
         time.sleep(_POLL_INTERVAL_S)
@@ -109,18 +103,24 @@ def _init(options: argparse.Namespace) -> int:
     return 0
 
 
+def _settings_as_text(config: Config) -> str:
+    names = ("acceptors", "replicas", "registries", "placement", "storage", "archive")
+    return ", ".join(f"{name} {getattr(config, name)}" for name in names if getattr(config, name))
+
+
 def _wait_for_nodes(wanted: int, config: Config, until_s: float) -> None:
-    told = -1
+    """Wait until so many nodes fit the label selector, and print their number whenever it changes."""
+    n_printed = -1
     while True:
         nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
-        here = len(nodes)
-        if here >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
-            here = count_nodes(nodes)
-        if here >= wanted:
+        n_joined = len(nodes)
+        if n_joined >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
+            n_joined = count_nodes(nodes)
+        if n_joined >= wanted:
             return
         if time.monotonic() > until_s:
-            raise ConfigurationError(f"{here} of {wanted} nodes have joined the cluster before the timeout.")
-        if here != told:
-            print(f"{here} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
-            told = here
+            raise ConfigurationError(f"{n_joined} of {wanted} nodes have joined the cluster before the timeout.")
+        if n_joined != n_printed:
+            print(f"{n_joined} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
+            n_printed = n_joined
         time.sleep(_POLL_INTERVAL_S)

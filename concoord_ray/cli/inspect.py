@@ -47,10 +47,13 @@ def _inspect(options: argparse.Namespace) -> int:
 def _report(target: str | int, options: argparse.Namespace) -> ObjectReport:
     """Return the report on an object. A family, and an object that is too large to measure, have their last size."""
     report = inspection.inspect(target, ensemble=options.name, limit=options.limit)
-    least_bytes = MOST_BYTES if report.size_bytes is None else 0
-    for each in ensemble.status(options.name).sizes.largest if least_bytes or report.info.is_family else ():
-        if each.object_id == report.info.object_id and each.size_bytes > least_bytes:
-            return dataclasses.replace(report, size_bytes=each.size_bytes)
+    is_too_large = report.size_bytes is None
+    if not (is_too_large or report.info.is_family):
+        return report
+    least_bytes = MOST_BYTES if is_too_large else 0  # A smaller size would be from before the object grew.
+    for size in ensemble.status(options.name).sizes.largest:
+        if size.object_id == report.info.object_id and size.size_bytes > least_bytes:
+            return dataclasses.replace(report, size_bytes=size.size_bytes)
     return report
 
 
@@ -79,16 +82,15 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
 def report_as_text(report: ObjectReport) -> str:
     """Return the report as text."""
     info = report.info
-    size = f"more than {decimal(MOST_BYTES)}" if report.size_bytes is None else decimal(report.size_bytes)
-    size = f"unknown: a part of it cannot be pickled ({report.fault})" if report.fault else size
-    methods = (f"{name} ({kind})" if (kind := _kind(flags)) else name for name, flags in sorted(info.methods.items()))
+    kinds = {name: _kind(flags) for name, flags in sorted(info.methods.items())}
+    methods = [f"{name} ({kind})" if kind else name for name, kind in kinds.items()]
     lines = columns(
         (
             ("class", report.origin),
             ("source", info.about.place or "comes with concoord_ray"),
             ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
             ("methods", ", ".join(methods)),
-            ("size", size),
+            ("size", _size_as_text(report)),
             ("repr", report.text),
         )
     )
@@ -98,7 +100,16 @@ def report_as_text(report: ObjectReport) -> str:
         at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
         heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
-    return "\n".join([*object_lines([report.use])[1:], *deadlock_lines(report.deadlocks), "", *lines])
+    _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
+    return "\n".join([*use_lines, *deadlock_lines(report.deadlocks), "", *lines])
+
+
+def _size_as_text(report: ObjectReport) -> str:
+    if report.fault:
+        return f"unknown: a part of it cannot be pickled ({report.fault})"
+    if report.size_bytes is None:
+        return f"more than {decimal(MOST_BYTES)}"
+    return decimal(report.size_bytes)
 
 
 def _kind(flags: int) -> str:

@@ -27,7 +27,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         anywhere,
         "ls",
         _ls,
-        is_of_one=False,
+        takes_name=False,
         help="list the ensembles, or the objects of one",
         description="List the ensembles of the cluster; with --name, the named objects of that ensemble.",
     )
@@ -56,19 +56,20 @@ def sizes_as_text(sizes: Sizes) -> str:
     if not sizes.largest:
         return "No sizes are known. They come with the first snapshot, and only in the cluster that runs the members."
     rows = [("SIZE", "NAME", "CLASS", "OBJECTS")]
-    for each in sizes.largest:
-        name = each.name or (f"#{each.object_id}" if each.object_id else "(code, caches, sessions, idempotency keys)")
-        rows.append((decimal(each.size_bytes), name, each.class_name, f"{each.n_objects:,}" * (each.n_objects > 1)))
+    for size in sizes.largest:
+        unnamed = f"#{size.object_id}" if size.object_id else "(code, caches, sessions, idempotency keys)"
+        n_objects = f"{size.n_objects:,}" if size.n_objects > 1 else ""
+        rows.append((decimal(size.size_bytes), size.name or unnamed, size.class_name, n_objects))
     return "\n".join([*columns(rows), f"In the last snapshot, {duration(time.time() - sizes.at_s)} ago."])
 
 
 def details_as_text(objects: list[ListedObject]) -> str:
     """Return a table with a row for each object."""
     rows = [("ID", "NAME", "CLASS", "AGE", "JOB", "CREATED AT")]
-    for each in objects:
-        age = "" if each.created_s is None else duration(time.time() - each.created_s)
-        line = f"{PurePath(each.file).name}:{each.line}" if each.file else ""
-        rows.append((str(each.object_id), each.name or "", each.class_name, age, each.job, line))
+    for listed in objects:
+        age = "" if listed.created_s is None else duration(time.time() - listed.created_s)
+        line = f"{PurePath(listed.file).name}:{listed.line}" if listed.file else ""
+        rows.append((str(listed.object_id), listed.name or "", listed.class_name, age, listed.job, line))
     return "\n".join(columns(rows))
 
 
@@ -80,9 +81,11 @@ def _names(name: str | None) -> dict[str, bool]:
     if name is None:
         return dict.fromkeys(gcs.plan_names(), False)
     names = lookup.list_objects(ensemble=name)
-    quarantined = {each.name for each in ensemble.status(name).quarantined}
-    return {each: each in quarantined for each in names}
+    quarantined = {quarantine.name for quarantine in ensemble.status(name).quarantined}
+    return {object_name: object_name in quarantined for object_name in names}
 
 
 def _names_as_text(names: dict[str, bool]) -> str:
-    return "\n".join(printable(name) + "  (quarantined)" * is_quarantined for name, is_quarantined in names.items())
+    return "\n".join(
+        printable(name) + ("  (quarantined)" if is_quarantined else "") for name, is_quarantined in names.items()
+    )

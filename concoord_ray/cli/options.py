@@ -14,19 +14,25 @@ from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 
 #: Runs a subcommand, and returns its exit code.
-Run = Callable[[argparse.Namespace], int]
+RunCommand = Callable[[argparse.Namespace], int]
 #: ``add_command``, with its first two arguments given.
 AddCommand = Callable[..., argparse.ArgumentParser]
 OBJECT_HELP = "its name or its id, as 'concoord ls --all' shows them"
 
 
 def add_command(
-    subparsers: Any, anywhere: argparse.ArgumentParser, name: str, run: Run, *, is_of_one: bool = True, **texts: str
+    subparsers: Any,
+    anywhere: argparse.ArgumentParser,
+    name: str,
+    run: RunCommand,
+    *,
+    takes_name: bool = True,
+    **texts: str,
 ) -> argparse.ArgumentParser:
-    """Add a subcommand that needs a cluster. If it ``is_of_one`` ensemble, ``--name`` says which."""
+    """Add a subcommand that needs a cluster. With ``takes_name`` it is for one ensemble, and ``--name`` says which."""
     parser: argparse.ArgumentParser = subparsers.add_parser(name, parents=[anywhere], **texts)
     parser.set_defaults(run=run)
-    if is_of_one:
+    if takes_name:
         parser.add_argument("--name", default=or_default(), help="of the ensemble; default: %(default)s")
     return parser
 
@@ -51,7 +57,7 @@ def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
 def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
     """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float."""
     kind = type(default)
-    (least, most) = bounds
+    least, most = bounds
 
     def parse(text: str) -> Any:
         with contextlib.suppress(ValueError):

@@ -12,6 +12,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
@@ -37,49 +38,50 @@ def show(
 ) -> _T:
     """Print the result of ``look()`` as text or as JSON, and return it. With ``--watch``, repeat until Ctrl-C."""
     logging.getLogger("concoord_ray").setLevel(logging.ERROR)  # The result itself names members that do not answer.
-    found = look()
-    if options.watch:
-        _watch(options, _repeated(look, found, options.interval), as_text, as_plain)
-    text = json.dumps(as_plain(found), indent=2) if options.json else as_text(found)
+    result = look()
+    if options.watch:  # Only Ctrl-C ends this.
+        watch = partial(_watch_as_json, as_plain) if options.json else partial(_watch_as_text, as_text)
+        watch(_repeated(look, result, options.interval), options)
+    text = json.dumps(as_plain(result), indent=2) if options.json else as_text(result)
     if text:  # For an empty list, print no empty line.
         print(text, file=options.results, flush=True)
-    return found
+    return result
 
 
-def _repeated(look: Callable[[], _T], found: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
+def _repeated(look: Callable[[], _T], result: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
     """Call ``look`` at intervals, for ever. Yield its last good result, with the error if the latest call failed."""
     fault = ""
     while True:
-        yield found, fault
+        yield result, fault
         time.sleep(interval_s)
         try:
-            found = look()
+            result = look()
             fault = ""
         except ConcoordError as error:
             fault = str(error)
 
 
-def _watch(
-    options: argparse.Namespace,
-    looks: Iterator[tuple[_T, str]],
-    as_text: Callable[[_T], str],
-    as_plain: Callable[[_T], Any],
-) -> None:
-    """Print each result in ``looks``: a line of JSON with ``--json``, else text, redrawn in place on a terminal."""
+def _watch_as_json(as_plain: Callable[[_T], Any], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:
+    """Print a line of JSON for each result in ``looks``. A fault goes to standard error instead."""
+    for result, fault in looks:
+        if fault:
+            print(fault, file=sys.stderr, flush=True)
+        else:
+            print(json.dumps(as_plain(result)), file=options.results, flush=True)
+
+
+def _watch_as_text(as_text: Callable[[_T], str], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:
+    """Print each result in ``looks`` under a title with the time. On a terminal, redraw it in place."""
     console = Console(file=options.results, highlight=False)
-    is_live = console.is_terminal and not options.json
-    with Live(console=console, screen=True, auto_refresh=False) if is_live else contextlib.nullcontext() as live:
-        for found, fault in looks:
-            if options.json:
-                print(fault or json.dumps(as_plain(found)), file=sys.stderr if fault else options.results, flush=True)
-                continue
+    screen = Live(console=console, screen=True, auto_refresh=False) if console.is_terminal else contextlib.nullcontext()
+    with screen as live:
+        for result, fault in looks:
             now = time.strftime("%H:%M:%S")
-            title = (
-                f"{now}: {fault}\n\nAs it was before:"
-                if fault
-                else f"{now}, every {options.interval:g} s. Ctrl-C ends."
-            )
-            text = f"{title}\n\n{as_text(found)}\n"
+            if fault:
+                title = f"{now}: {fault}\n\nAs it was before:"
+            else:
+                title = f"{now}, every {options.interval:g} s. Ctrl-C ends."
+            text = f"{title}\n\n{as_text(result)}\n"
             if live is None:
                 print(text, file=options.results, flush=True)
             else:
@@ -89,26 +91,24 @@ def _watch(
 def columns(rows: Iterable[Sequence[str]], indent: str = "") -> list[str]:
     """Return the lines of a table, with aligned columns, and without columns that are empty in all rows."""
     table = [[printable(cell) for cell in row] for row in rows]
+    # ``cell_len`` is the width on a terminal, where a Chinese character takes two places.
     widths = [max(map(cell_len, column)) for column in zip(*table, strict=True)]
-    return [
-        indent
-        + "  ".join(
-            cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=True) if width
-        ).rstrip()
-        for row in table
-    ]
+    lines = []
+    for row in table:
+        padded = [cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=True) if width]
+        lines.append(indent + "  ".join(padded).rstrip())
+    return lines
 
 
 def duration(seconds: float) -> str:
     """Return a duration in its two largest units: "12 s", "3 min 20 s", "2 d 4 h"."""
-    if seconds < 9.95:
+    if seconds < 9.95:  # Anything more is rounded to 10.
         return f"{max(0.0, seconds):.1f} s"
     left = round(seconds)
-    parts: list[str] = []
-    for unit, size in _UNITS:
+    units = [(unit, size) for unit, size in _UNITS if size <= left]
+    parts = []
+    for unit, size in units[:2]:
         count, left = divmod(left, size)
-        if count or parts:
-            parts.append(f"{count} {unit}" if count else "")
-        if len(parts) == 2:
-            break
-    return " ".join(filter(None, parts))
+        if count:
+            parts.append(f"{count} {unit}")
+    return " ".join(parts)

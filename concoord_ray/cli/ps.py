@@ -61,19 +61,29 @@ def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
     """Return a block for each deadlock, with two lines for each wait: who waits for what, and who has that."""
     lines = []
     for deadlock in deadlocks[:_MOST_OF_DEADLOCKS]:
-        waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
-        rows = []
-        for use, waiting in waits[:_MOST_OF_DEADLOCKS]:
-            holder = next((each for each in use.holders if _identity(each) != _identity(waiting)), use.holders[0])
-            others = f", like {use.n_holders - 1:,} more" if use.n_holders > 1 else ""
-            rows.append((_name(waiting), f"waits for {title_of(use)}", line_of(waiting), _session(waiting)))
-            rows.append((f"  {_name(holder)}", f"holds it{others}", line_of(holder), _session(holder)))
-        certain = "DEADLOCK: none of these can go on. To free the others, end one with 'concoord kill-session'."
-        lines += ["", f"Possible deadlock, but {deadlock.doubt}." if deadlock.doubt else certain, *columns(rows, "  ")]
-        if len(waits) > _MOST_OF_DEADLOCKS:
-            lines.append(f"  ... and {len(waits) - _MOST_OF_DEADLOCKS:,} more wait")
+        lines += ["", *_one_deadlock_lines(deadlock)]
     if len(deadlocks) > _MOST_OF_DEADLOCKS:
         lines += ["", f"... and {len(deadlocks) - _MOST_OF_DEADLOCKS:,} more cycles"]
+    return lines
+
+
+def _one_deadlock_lines(deadlock: Deadlock) -> list[str]:
+    if deadlock.doubt:
+        heading = f"Possible deadlock, but {deadlock.doubt}."
+    else:
+        heading = "DEADLOCK: none of these can go on. To free the others, end one with 'concoord kill-session'."
+    waits = [(use, waiting) for use in deadlock.objects for waiting in use.waiting]
+    rows = []
+    for use, waiting in waits[:_MOST_OF_DEADLOCKS]:
+        # Name another caller if there is one. Otherwise the caller waits for itself.
+        other_holders = [holder for holder in use.holders if _identity(holder) != _identity(waiting)]
+        holder = (other_holders or use.holders)[0]
+        more = f", like {use.n_holders - 1:,} more" if use.n_holders > 1 else ""
+        rows.append((_name_of(waiting), f"waits for {title_of(use)}", line_of(waiting), _session_of(waiting)))
+        rows.append((f"  {_name_of(holder)}", f"holds it{more}", line_of(holder), _session_of(holder)))
+    lines = [heading, *columns(rows, "  ")]
+    if len(waits) > _MOST_OF_DEADLOCKS:
+        lines.append(f"  ... and {len(waits) - _MOST_OF_DEADLOCKS:,} more wait")
     return lines
 
 
@@ -84,15 +94,15 @@ def _identity(who: Holder | Waiting) -> tuple[int, str]:
 def object_lines(used: Iterable[ObjectUse]) -> list[str]:
     """Return a block for each object: its name, its holders, and its waiting calls."""
     used = list(used)
-    rows = [row for use in used for row in (*map(_holder, use.holders), *map(_waiting, use.waiting))]
-    table = iter(columns(rows, "  "))
+    rows = [row for use in used for row in (*map(_holder_row, use.holders), *map(_waiting_row, use.waiting))]
+    table = iter(columns(rows, "  "))  # One table for all objects, so that their columns line up.
     lines = []
     for use in used:
-        lines += ["", _title(use)]
-        for shown, count, what in ((use.holders, use.n_holders, "hold it"), (use.waiting, use.n_waiting, "wait")):
+        lines += ["", _heading_of(use)]
+        for shown, count, verb in ((use.holders, use.n_holders, "hold it"), (use.waiting, use.n_waiting, "wait")):
             lines += [next(table) for _ in shown]
             if count > len(shown):
-                lines.append(f"  ... and {count - len(shown):,} more {what}")
+                lines.append(f"  ... and {count - len(shown):,} more {verb}")
     return lines
 
 
@@ -104,18 +114,24 @@ def title_of(use: ObjectUse) -> str:
     return f"{name} ({printable(use.class_name)})"
 
 
-def _title(use: ObjectUse) -> str:
-    held = f"held {use.n_holders:,} times" if use.n_holders > 1 else "held" if use.n_holders else "not held"
+def _heading_of(use: ObjectUse) -> str:
+    held = {0: "not held", 1: "held"}.get(use.n_holders, f"held {use.n_holders:,} times")
     waiting = f", {use.n_waiting:,} waiting" if use.n_waiting else ""
     return f"{title_of(use)}: {held}{waiting}"
 
 
-def _holder(holder: Holder) -> tuple[str, ...]:
-    return _name(holder), f"held {duration(holder.for_s)}", grant_of(holder), line_of(holder), _session(holder)
+def _holder_row(holder: Holder) -> tuple[str, ...]:
+    return _name_of(holder), f"held {duration(holder.for_s)}", grant_of(holder), line_of(holder), _session_of(holder)
 
 
-def _waiting(waiting: Waiting) -> tuple[str, ...]:
-    return _name(waiting), f"waits {duration(waiting.for_s)}", call_of(waiting), line_of(waiting), _session(waiting)
+def _waiting_row(waiting: Waiting) -> tuple[str, ...]:
+    return (
+        _name_of(waiting),
+        f"waits {duration(waiting.for_s)}",
+        call_of(waiting),
+        line_of(waiting),
+        _session_of(waiting),
+    )
 
 
 def grant_of(holder: Holder) -> str:
@@ -130,9 +146,14 @@ def call_of(waiting: Waiting) -> str:
     return f"in {waiting.method}()" if waiting.method else ""
 
 
-def _name(who: Holder | Waiting) -> str:
+def _name_of(who: Holder | Waiting) -> str:
     """Return what people know a holder or waiter as: its ``name``, and its actor, its task or else its program."""
-    runs_in = f"actor {who.actor}" if who.actor else f"task {who.task}" if who.task else who.process.partition(", ")[0]
+    if who.actor:
+        runs_in = f"actor {who.actor}"
+    elif who.task:
+        runs_in = f"task {who.task}"
+    else:
+        runs_in, _, _ = who.process.partition(", ")  # The program comes before "pid ... on ...".
     return runs_in if who.name is None else f"{who.name} ({runs_in})"
 
 
@@ -141,7 +162,7 @@ def line_of(who: Holder | Waiting) -> str:
     return f"{PurePath(who.file).name}:{who.line} in {who.function}" if who.file else ""
 
 
-def _session(who: Holder | Waiting) -> str:
+def _session_of(who: Holder | Waiting) -> str:
     """Return the session of a holder or waiter, with its process and its thread or task in that process."""
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")

@@ -66,8 +66,8 @@ def _add_restart(add: AddCommand) -> None:
 
 def _restart(options: argparse.Namespace) -> int:
     """Restart the ensemble."""
-    texts = {name: text for name in Config.__struct_fields__ if (text := getattr(options, name)) is not None}
-    given = {name: parse(name, text, f"--{name.replace('_', '-')}") for name, text in texts.items()}
+    texts = {name: getattr(options, name) for name in Config.__struct_fields__}
+    given = {name: parse(name, text, f"--{name.replace('_', '-')}") for name, text in texts.items() if text is not None}
     connect(options.address)
     print("Starting the new members, and trying the state on them. The old ones serve meanwhile.", flush=True)
     restart_members.restart(options.name, new_secret=options.new_secret, timeout_s=options.timeout, **given)
@@ -79,7 +79,7 @@ def _add_drain(add: AddCommand) -> None:
     parser = add(
         "drain",
         _drain,
-        is_of_one=False,
+        takes_name=False,
         help="move all members off a node, and return when it may go",
         description="Move the members of all ensembles off a node while calls continue, and return when it may go. If "
         "no other node can take them, it may go once none of them leads and the others can do without them. An "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
 from functools import partial
@@ -48,10 +48,10 @@ def progress_bars() -> Iterator[OnProgress]:
     bars = Progress(*parts, console=console, disable=not console.is_terminal, redirect_stdout=False)
     steps: dict[str, TaskID] = {}
 
-    def advance(what: str, done: int, total: int) -> None:
-        if what not in steps:
-            steps[what] = bars.add_task(what, total=total or None)
-        bars.update(steps[what], completed=done, total=total or None)
+    def advance(step: str, done: int, total: int) -> None:
+        if step not in steps:
+            steps[step] = bars.add_task(step, total=total or None)
+        bars.update(steps[step], completed=done, total=total or None)
 
     if not console.is_terminal:  # Even a disabled bar prints an empty line when it stops.
         yield advance
@@ -60,7 +60,7 @@ def progress_bars() -> Iterator[OnProgress]:
         yield advance
 
 
-def moment(text: str) -> datetime:
+def parse_moment(text: str) -> datetime:
     """Parse the value of ``--at``."""
     try:
         if ago := _AGO.fullmatch(text.strip()):
@@ -73,7 +73,7 @@ def moment(text: str) -> datetime:
 def _add_at(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--at",
-        type=moment,
+        type=parse_moment,
         metavar="TIME",
         help="a moment that the archive has: '10m ago', or as in 2026-03-01T14:05:00Z; without a zone it is local time",
     )
@@ -183,10 +183,14 @@ def _archive(options: argparse.Namespace) -> int:
     if not url:
         raise ConfigurationError(f"Give the URL of an archive, or set {variable_of('archive')}.")
     url = checked_url(url, "URL")
-    found = show(options, partial(list_archives, url, options.name), lambda all_: "\n\n".join(map(_as_text, all_)))
-    if not found:
+    archives = show(options, partial(list_archives, url, options.name), _archives_as_text)
+    if not archives:
         raise ConfigurationError(f"{url} has no archive{f' of {options.name!r}' if options.name else ''}.")
-    return int(any(each.faults for each in found))
+    return 1 if any(contents.faults for contents in archives) else 0
+
+
+def _archives_as_text(archives: Iterable[Contents]) -> str:
+    return "\n\n".join(map(_as_text, archives))
 
 
 def _as_text(contents: Contents) -> str:
@@ -198,7 +202,7 @@ def _as_text(contents: Contents) -> str:
         ("restores", restores if contents.latest else "nothing yet"),
         *(("but not", f"from {begin} to {end}") for begin, end in contents.gaps),
         ("snapshots", f"{len(contents.snapshots)}{', the newest are' if len(shown) < len(contents.snapshots) else ''}"),
-        *(("", f"{each.time}  slot {each.slot}  {each.url}".strip()) for each in shown),
+        *(("", f"{snapshot.time}  slot {snapshot.slot}  {snapshot.url}".strip()) for snapshot in shown),
         *(("fenced", url) for url in contents.fenced),
         *(("damage", fault) for fault in contents.faults),
     ]

@@ -18,6 +18,7 @@ from concoord_ray.cli.output import NODE_CHARACTERS, columns, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster import gcs
 from concoord_ray.logs import printable
+from concoord_ray.protocol.executor_results import ExecutorLoad
 
 _POLL_INTERVAL_S = 0.5
 _HEADINGS = ("ROLE", "INDEX", "STATE", "NODE", "PID", "ADDRESS", "APPLIED")
@@ -50,12 +51,12 @@ def _status(options: argparse.Namespace) -> int:
     connect(options.address)
     until_s = time.monotonic() + (options.timeout if options.wait_ready else 0)
 
-    def suffices(status: EnsembleStatus) -> bool:
+    def meets_demands(status: EnsembleStatus) -> bool:
         is_well = status.is_ready if options.wait_ready else status.is_healthy
         return is_well and status.tolerates_node_failures >= options.tolerate
 
     def is_final(status: EnsembleStatus) -> bool:
-        return suffices(status) or (status.is_ready and status.stays_on_head)  # No further node would be used.
+        return meets_demands(status) or (status.is_ready and status.stays_on_head)  # No further node would be used.
 
     def look() -> EnsembleStatus:
         while time.monotonic() < until_s:
@@ -65,7 +66,7 @@ def _status(options: argparse.Namespace) -> int:
             time.sleep(_POLL_INTERVAL_S)
         return ensemble.status(options.name)
 
-    return 0 if suffices(show(options, look, status_as_text, status_as_plain)) else 1
+    return 0 if meets_demands(show(options, look, status_as_text, status_as_plain)) else 1
 
 
 def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
@@ -86,13 +87,16 @@ def status_as_plain(status: EnsembleStatus) -> dict[str, Any]:
 
 def status_as_text(status: EnsembleStatus) -> str:
     """Return a headline, a line for each member, and a line for each fault."""
-    lines = columns([_HEADINGS, *(tuple(_cells(member)) for member in _members(status))])
-    leader = "" if status.leader is None else f"replica {status.leader.index} leads, a majority of acceptors votes."
-    headline = f"Ensemble {status.name!r}, epoch {status.epoch}: {problem_of(status) or leader}"
+    problem = problem_of(status)
+    if problem or status.leader is None:
+        summary = problem
+    else:
+        summary = f"replica {status.leader.index} leads, a majority of acceptors votes."
+    lines = [f"Ensemble {status.name!r}, epoch {status.epoch}: {summary}"]
+    lines += columns([_HEADINGS, *(tuple(_cells(member)) for member in _members(status))])
     if status.is_healthy:
-        domains = (
-            "" if status.tolerates_domain_failures is None else f"; failure domains: {status.tolerates_domain_failures}"
-        )
+        n_domains = status.tolerates_domain_failures
+        domains = "" if n_domains is None else f"; failure domains: {n_domains}"
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
         lines += [f"Warning: {warning}" for warning in status.warnings]
     if status.release is not None:
@@ -100,13 +104,22 @@ def status_as_text(status: EnsembleStatus) -> str:
         lines.append(f"Release {status.release}{f'; callers: {callers}' if callers else ''}.")
     if status.archive_lag_s is not None:
         lines.append(f"Lag of the archive: {status.archive_lag_s:.1f} s.")
-    if (load := status.load).methods:
-        shares = ", ".join(f"{printable(each.method)} {each.share:.0%}" for each in load.methods)
-        lines.append(f"The executor was busy for {load.busy:.0%} of the last {load.period_s:.0f} s: {shares}.")
-        for what, busiest in (("object", load.objects), ("caller", load.callers)):
-            lines += [f"  {share:4.0%} {what}: {printable(it)}" for it, share in busiest if share >= busiest[0][1] / 10]
+    lines += _load_lines(status.load)
     lines += [f"Note: {printable(note)}" for note in status.notes]
-    return "\n".join([headline, *lines, *map(printable, faults_of(status))])
+    lines += map(printable, faults_of(status))
+    return "\n".join(lines)
+
+
+def _load_lines(load: ExecutorLoad) -> list[str]:
+    """Return the lines that say which methods, objects and callers have kept the executor busy."""
+    if not load.methods:
+        return []
+    shares = ", ".join(f"{printable(timing.method)} {timing.share:.0%}" for timing in load.methods)
+    lines = [f"The executor was busy for {load.busy:.0%} of the last {load.period_s:.0f} s: {shares}."]
+    for kind, busiest in (("object", load.objects), ("caller", load.callers)):
+        top_share = max((share for _, share in busiest), default=0.0)
+        lines += [f"  {share:4.0%} {kind}: {printable(name)}" for name, share in busiest if share >= top_share / 10]
+    return lines
 
 
 def _members(status: EnsembleStatus) -> tuple[MemberStatus, ...]:

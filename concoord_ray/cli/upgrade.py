@@ -37,7 +37,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
 
 def _upgrade(options: argparse.Namespace) -> int:
     cls = load_class(options.objectname)
-    if getattr(objects, cls.__name__, None) is cls:
+    if getattr(objects, cls.__name__, None) is cls:  # Objects have the decorated subclass of a shipped class.
         cls = getattr(shipped, cls.__name__)
     migrate = load_function(options.migrate) if options.migrate else None
     classes = [load_class(name) for name in options.classes]

@@ -172,11 +172,12 @@ class Server(ThreadingHTTPServer):
     def server_bind(self) -> None:
         """Bind the socket, but skip ``HTTPServer``'s slow DNS lookup of a host name that is never used."""
         socketserver.TCPServer.server_bind(self)
-        self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
+        self.server_name = str(self.server_address[0])
+        self.server_port = int(self.server_address[1])
 
     @override
     def process_request(self, request: Any, client_address: Any) -> None:
-        self._connections = [each for each in (*self._connections, request) if each.fileno() >= 0]
+        self._connections = [connection for connection in (*self._connections, request) if connection.fileno() >= 0]
         if len(self._connections) > _MAX_CONNECTIONS:
             with contextlib.suppress(OSError):  # It has just ended.
                 self._connections.pop(0).shutdown(socket.SHUT_RDWR)
@@ -194,7 +195,8 @@ class Server(ThreadingHTTPServer):
         Without this check a page from elsewhere, under a domain that resolves to this machine, could read local data
         (DNS rebinding).
         """
-        name = host.rpartition(":")[0] if host.rpartition(":")[2].isdigit() else host
+        before_port, _, port = host.rpartition(":")
+        name = before_port if port.isdigit() else host
         return not self.is_local or name in ("localhost", "127.0.0.1", "[::1]", self._host(self.server_name))
 
     @staticmethod

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray.api import names
 from concoord_ray.errors import ConfigurationError
 
 
@@ -26,3 +27,17 @@ def test_an_ensemble_cannot_have_a_name_that_leads_out_of_its_directory(name: st
     for start in (concoord.init, concoord.take_over, concoord.recover):
         with pytest.raises(concoord.ConfigurationError, match=r"but not '\.' or '\.\.'"):
             start(name)
+
+
+@pytest.mark.parametrize(
+    ("name", "namespace", "expected"), [("jobs", None, "jobs"), ("jobs", "a", "a/jobs"), ("a/jobs", "a", "a/jobs")]
+)
+def test_a_namespace_is_prefixed_once(name: str, namespace: str | None, expected: str) -> None:
+    assert names.full_name(name, namespace) == expected
+
+
+@pytest.mark.parametrize("option", [[], ["a", "a"], {"a"}, 5], ids=str)
+def test_a_list_of_ensembles_has_different_names_in_an_order(option: Any) -> None:
+    assert names.ensembles_in(["b", "a"]) == ("b", "a")
+    with pytest.raises(ConfigurationError, match="a list of different names"):
+        names.ensembles_in(option)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.classic import proxy
+from concoord_ray.classic import proxy_session
 from concoord_ray.classic.bundle import write_bundle
 from concoord_ray.classic.join_ticket import Endpoint
 from concoord_ray.classic.user_classes import load_class
@@ -75,7 +75,7 @@ except Overdrawn as error:
             cwd=tmp_path, timeout=60, capture_output=True, text=True, check=False,
         )  # fmt: skip
         endpoint.close()
-        proxy._close_all()
+        proxy_session._close_all()
     assert (done.stdout, done.stderr) == ("7 Semaphore False\n", "")
 
 

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.classic import foreground_member
+from concoord_ray.classic import foreground_member, starting_ray, terminal_signals
 from concoord_ray.classic.join_ticket import Endpoint
+from concoord_ray.classic.log_receiver import LogReceiver
 from concoord_ray.cli import main
 from concoord_ray.client_on_ray import ray_connection
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.logs import LogReceiver
 from concoord_ray.objects import Counter
 from tests.support.certificates import use
 from tests.support.members import members
@@ -156,9 +156,9 @@ def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: py
     with pytest.raises(ConfigurationError, match=r"no node of yours.*--address 192\.0\.2\.1:1"):
         ray_connection.find_cluster("auto")
     assert ray_connection.find_cluster("192.0.2.1:1") == "192.0.2.1:1"
-    assert not foreground_member._has_own_cluster()
+    assert not starting_ray._has_own_cluster()
     own.update({"192.0.2.1:2": True, "192.0.2.1:3": True})
-    assert foreground_member._has_own_cluster()
+    assert starting_ray._has_own_cluster()
     assert ray_connection.find_cluster("auto") in own
 
 
@@ -186,19 +186,19 @@ def test_start_ray_demands_a_private_token_and_uses_a_private_directory(
     command.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(directory / "python"))
     monkeypatch.setattr(os, "environ", {"HOME": str(directory), "RAY_TMPDIR": str(directory)})
-    assert re.fullmatch(r"127\.0\.0\.1:\d+", foreground_member.start_ray())
+    assert re.fullmatch(r"127\.0\.0\.1:\d+", starting_ray.start_ray())
     mode, files = (directory / "seen").read_text().split()
     assert (mode, Path(files).stat().st_mode & 0o777, token.stat().st_mode & 0o777) == ("token", 0o700, 0o600)
     before = token.read_text()
     token.chmod(0o644)  # As Ray writes it before 2.61.
-    foreground_member.start_ray()
+    starting_ray.start_ray()
     assert (token.read_text(), token.stat().st_mode & 0o777) == (before, 0o600)
     command.write_text("#!/bin/sh\necho one\necho why\nexit 3\n")
     with pytest.raises(ConfigurationError, match="none can be started: why"):
-        foreground_member.start_ray()
+        starting_ray.start_ray()
 
 
 def test_ctrl_c_is_an_orderly_end_as_soon_as_the_prompt_offers_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    ending = foreground_member._Ending()
-    monkeypatch.setattr(foreground_member, "say", lambda _: ending._hear(signal.SIGINT, None))
+    ending = terminal_signals.EndSignals()
+    monkeypatch.setattr(terminal_signals, "say", lambda _: ending._hear(signal.SIGINT, None))
     assert ending.wait("Ctrl-C leaves.") == ""

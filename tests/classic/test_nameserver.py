@@ -30,18 +30,13 @@ from dns.rdatatype import RdataType
 from moto import mock_aws
 
 from concoord_ray import objects
-from concoord_ray.classic import nameserver, proxy
+from concoord_ray.classic import dns_server, nameserver, proxy_session
+from concoord_ray.classic.dns_records import Records, parse_domain, records_of
+from concoord_ray.classic.dns_server import NameServer
+from concoord_ray.classic.dns_updates import Master, Route53, read_key
 from concoord_ray.classic.endpoints import Listing, Served
 from concoord_ray.classic.join_ticket import Endpoint
-from concoord_ray.classic.nameserver import (
-    EnsembleWatch,
-    Master,
-    NameServer,
-    Records,
-    Route53,
-    parse_domain,
-    records_of,
-)
+from concoord_ray.classic.nameserver import EnsembleWatch
 from concoord_ray.classic.proxy import Proxy
 from concoord_ray.cli import main
 from concoord_ray.errors import ConcoordError, ConfigurationError
@@ -212,7 +207,7 @@ def test_junk_does_not_disturb_other_queries(server: NameServer, junk: bytes) ->
 def test_open_connections_do_not_keep_others_out(
     server: NameServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, said: bytes
 ) -> None:
-    monkeypatch.setattr(nameserver, "_MAX_CONNECTIONS", 5)
+    monkeypatch.setattr(dns_server, "_MAX_CONNECTIONS", 5)
     with contextlib.ExitStack() as strangers:
         for _ in range(100):
             stranger = strangers.enter_context(socket.create_connection(server.address))
@@ -226,7 +221,7 @@ def test_open_connections_do_not_keep_others_out(
 def test_a_connection_carries_many_queries_and_ends_when_it_is_idle(
     server: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nameserver, "_IDLE_S", 0.2)
+    monkeypatch.setattr(dns_server, "_IDLE_S", 0.2)
     with socket.create_connection(server.address, PATIENCE_S) as connection:
         for _ in range(3):
             dns.query.send_tcp(connection, dns.message.make_query("locks.example", "A"))
@@ -257,7 +252,7 @@ def ensemble() -> Iterator[Members]:
     with members(replicas=2, acceptors=3) as made:
         made.create(objects.Counter, name="counter.Counter")
         yield made
-        proxy._close_all()
+        proxy_session._close_all()
 
 
 def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
@@ -409,7 +404,7 @@ class _Updates(socketserver.BaseRequestHandler):
 
 def test_master_writes_the_records_by_dns_update(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(KEY)
-    key = nameserver.read_key(str(tmp_path / "key"))
+    key = read_key(str(tmp_path / "key"))
     with Zone("@ 60 SOA ns hostmaster 1 2 3 4 5\n@ 60 NS ns\nns 60 A 192.0.2.53\n@ 60 TXT other", key) as zone:
         threading.Thread(target=zone.serve_forever, daemon=True).start()
         where = f"127.0.0.1:{zone.server_address[1]}"

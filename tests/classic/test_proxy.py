@@ -18,9 +18,10 @@ import msgspec
 import pytest
 
 from concoord_ray import objects
-from concoord_ray.classic import proxy
+from concoord_ray.classic import proxy_session
 from concoord_ray.classic.join_ticket import Endpoint
-from concoord_ray.classic.proxy import Proxy, connect
+from concoord_ray.classic.proxy import Proxy
+from concoord_ray.classic.proxy_session import connect
 from concoord_ray.errors import (
     ConfigurationError,
     GrantLost,
@@ -91,7 +92,7 @@ def serving(cls: type, *args: Any, port: int = 0, **settings: Any) -> Iterator[S
             yield served
         finally:
             served.endpoint.close()
-            proxy._close_all()
+            proxy_session._close_all()
 
 
 def test_a_proxy_of_the_tutorials_semaphore_works() -> None:
@@ -339,7 +340,7 @@ def passed_on(first: Served, *, is_recovery: bool) -> Iterator[None]:
         first.ensemble.stop(Role.REGISTRY, 0)
         with contextlib.closing(Served(following, None, first.port).endpoint):
             yield
-            proxy._close_all()
+            proxy_session._close_all()
 
 
 def test_a_proxy_keeps_its_session_through_a_hand_over() -> None:
@@ -442,7 +443,7 @@ def test_the_timeout_of_a_method_holds_while_the_executor_is_stopped() -> None:
         about = About(waits=wait_parameters(objects.Semaphore, info.methods))
         served = Served(ensemble, msgspec.structs.replace(info, about=about))
         with contextlib.ExitStack() as stack:
-            stack.callback(proxy._close_all)
+            stack.callback(proxy_session._close_all)
             stack.callback(served.endpoint.close)
             semaphore, pid = Semaphore(served.where), ensemble.roles[Role.REPLICA, 0]._supervisor._executor.pid
             os.kill(pid, signal.SIGSTOP)

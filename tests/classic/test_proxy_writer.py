@@ -16,8 +16,9 @@ import pytest
 
 from concoord_ray import objects
 from concoord_ray.classic import samples
+from concoord_ray.classic.harm_check import check_harmless, find_harm
 from concoord_ray.classic.proxy import OWN_DEFAULT, Proxy
-from concoord_ray.classic.proxy_writer import _check_harmless, find_harm, literal, proxy_source
+from concoord_ray.classic.proxy_source import literal, proxy_source
 from concoord_ray.classic.user_classes import load_class, locate
 from concoord_ray.cli import main
 from concoord_ray.runtime.class_members import getter_of
@@ -259,7 +260,7 @@ def test_harmless_code_is_accepted(text: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", [*objects.__all__, *samples.__all__])
 def test_every_shipped_class_is_accepted(name: str) -> None:
-    _check_harmless(locate(f"{name.lower()}.{name}"))
+    check_harmless(locate(f"{name.lower()}.{name}"))
 
 
 def test_modules_that_a_packages_init_imports_are_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

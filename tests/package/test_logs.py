@@ -16,8 +16,10 @@ import msgspec
 import pytest
 
 from concoord_ray import logs
+from concoord_ray.classic import log_receiver
+from concoord_ray.classic.log_receiver import LogReceiver
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.logs import LogPosition, LogReceiver, NetworkHandler, ProcessLog
+from concoord_ray.logs import LogPosition, NetworkHandler, ProcessLog
 from tests.integration.waiting import until
 from tests.support.certificates import use
 
@@ -213,7 +215,7 @@ def test_control_characters_and_line_breaks_are_escaped(received: Received) -> N
 
 
 def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "_MAX_SENDERS", 5)
+    monkeypatch.setattr(log_receiver, "_MAX_SENDERS", 5)
     with send(received, line("one")) as known:
         received.wait_for("one")
         strangers = [socket.create_connection(received.address, PATIENCE_S) for _ in range(20)]
@@ -226,7 +228,7 @@ def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatc
 
 
 def test_senders_that_have_fallen_silent_keep_no_other_out(received: Received, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "_MAX_SENDERS", 4)
+    monkeypatch.setattr(log_receiver, "_MAX_SENDERS", 4)
     texts = [f"line {number}" for number in range(8)]
     with contextlib.ExitStack() as senders:
         for count, text in enumerate(texts, 1):

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from concoord_ray.logs import LogReceiver
+from concoord_ray.classic.log_receiver import LogReceiver
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import until
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from concoord_ray.api import ensemble
+from concoord_ray.classic.log_receiver import LogReceiver
 from concoord_ray.cluster import gcs
-from concoord_ray.logs import LogReceiver
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import until
 

@@ -1,0 +1,74 @@
+"""Let a command in a terminal end in order: on Ctrl-C, on SIGTERM, and when its window or its output is closed."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import time
+from queue import SimpleQueue
+from types import FrameType
+
+#: A signal this soon after another counts as the same one, since shells and wrappers repeat signals.
+_REPEATED_S = 1.0
+
+
+class EndSignals:
+    """Waits for Ctrl-C, SIGTERM, the end of the terminal (SIGHUP), or another reason to leave.
+
+    Before and after that wait, a signal raises KeyboardInterrupt, unless it comes within ``_REPEATED_S`` of the
+    previous signal.
+    """
+
+    def __init__(self) -> None:
+        self._reasons: SimpleQueue[str] = SimpleQueue()  # Other kinds of queue are unsafe in a signal handler.
+        self._is_waiting = False
+        self._heard_at_s = -math.inf
+        self.catch()
+
+    def catch(self) -> None:
+        """Install handlers for SIGINT, SIGTERM and SIGHUP. Ignored signals, as under ``nohup``, stay ignored."""
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, self._hear)
+
+    def end(self, reason: str = "") -> None:
+        """Make ``wait`` return ``reason``."""
+        self._reasons.put(reason)
+
+    def wait(self, prompt: str) -> str:
+        """Print ``prompt``, and block. Return the reason that ``end`` is given, or "" if a signal comes first."""
+        self._is_waiting = True  # First, since a script may answer the prompt at once.
+        say(prompt)
+        reason = self._reasons.get()
+        self._is_waiting = False
+        return reason
+
+    def _hear(self, number: int, _: FrameType | None) -> None:
+        now_s = time.monotonic()
+        is_repeated = now_s - self._heard_at_s < _REPEATED_S
+        if not is_repeated:
+            self._heard_at_s = now_s
+        if number == signal.SIGHUP:
+            _be_silent()
+        if self._is_waiting:
+            self.end()
+        elif not is_repeated:
+            raise KeyboardInterrupt
+
+
+def say(text: str) -> None:
+    """Print a line. If the output is closed, discard all further output."""
+    try:
+        print(text, flush=True)
+    except OSError:  # The terminal was closed, or the reader of a pipe has gone.
+        _be_silent()
+
+
+def _be_silent() -> None:
+    """Discard everything that is printed from now on."""
+    with contextlib.suppress(OSError):
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(nowhere, 1)
+        os.dup2(nowhere, 2)
