@@ -176,7 +176,7 @@ class ChainWriter:
             return True
         if self.may_end(replica, now_s) or (replica.is_ending and since_s >= _INTERVAL_S):  # See ``progress_at_s``.
             return True
-        applied_slot = replica.truncation.applied_slot
+        applied_slot = replica.progress.applied_slot
         uploaded = self._uploaded(replica)
         if self._may_release(replica) or (uploaded is not None and (replica.is_ending or self.wanted_slot)):
             return True
@@ -193,7 +193,7 @@ class ChainWriter:
         """
         last = self.last
         log = replica.learner
-        applied_slot = replica.truncation.applied_slot
+        applied_slot = replica.progress.applied_slot
         assert last is not None
         manifest = last.following(ManifestKind.LOG, self._run, wall_ns)
         readings = []
@@ -284,7 +284,7 @@ class ChainWriter:
         ``snapshot_log_bytes``. So the time for a restore stays proportional to the size of the state.
         """
         last = self.last
-        applied_slot = replica.truncation.applied_slot
+        applied_slot = replica.progress.applied_slot
         if last is None or self.is_over or self._has_failed or self._stage is not _Stage.NONE:
             return
         if now_s < self._retry_at_s(replica) or applied_slot < max(last.next_slot, replica.learner.first_slot, 1):
@@ -333,7 +333,7 @@ class ChainWriter:
 
     def _uploaded(self, replica: Replica) -> SnapshotRef | None:
         coming = self._coming if self._stage is _Stage.UPLOADED else None
-        return coming if coming is not None and coming.slot <= replica.truncation.applied_slot else None
+        return coming if coming is not None and coming.slot <= replica.progress.applied_slot else None
 
     def _drop_if_superseded(self) -> None:
         """Forget the uploaded snapshot once the last manifest names it, or names a newer one from another leader."""
@@ -365,7 +365,7 @@ class ChainWriter:
 
     def is_behind(self, replica: Replica) -> bool:
         """Return whether the archive may lack a slot that the replica has executed."""
-        return not self.is_released and self.next_slot < replica.truncation.applied_slot
+        return not self.is_released and self.next_slot < replica.progress.applied_slot
 
     def missing_since_ns(self, log: Learner) -> int | None:
         """Return the ensemble time of the oldest slot that the archive lacks; None if that is unknown."""

@@ -3,14 +3,19 @@
 Everything here is pure: a role feeds in messages and the time, then persists and sends what ``Outputs`` asks for.
 
 **The leader changes** when a follower finds it silent, or its connection closed, or when clients keep probing because
-they hear no leader. The follower checks that it reaches a majority of acceptors, and raises the ballot (``election``).
-In phase 1 it learns what may have been chosen, and proposes that again (``leader``). Clients then send their unanswered
-calls again, and the log executes each once.
+they hear no leader. The follower checks that it reaches a majority of acceptors (``quorum_check``), and raises the
+ballot (``election``). In phase 1 it learns what may have been chosen, and proposes that again (``leader``). Clients
+then send their unanswered calls again, and the log executes each once.
 
 **The members change** when the leader finds that one is gone with its data, and that a new incarnation answers in its
 place (``membership``). It proposes a stop-sign with the new view. Once that is chosen, the old epoch ends, and the new
-view's acceptors decide. ``replica`` waits until the others have followed, and ``replication.snapshot_transfer`` brings
-new replicas a snapshot.
+view's acceptors decide. The leader waits until the other replicas have followed (``epoch_sync``), and
+``replication.snapshot_transfer`` brings new replicas a snapshot.
+
+**The log** (``log``) gets the leader's decisions through ``decision_exchange``. Followers answer heartbeats with how
+far they have come (``progress``), and from that the leader decides which slots to drop (``truncation``).
+
+``replica`` joins all these parts, and ``acceptor`` is their counterpart.
 
 Other docstrings cite the rules below by number ("Rule P4"). Those of the replicated state machine are in ``protocol``.
 

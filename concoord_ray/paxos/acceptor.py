@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from concoord_ray.paxos.messages import (
     BOTTOM,
@@ -47,12 +48,20 @@ from concoord_ray.paxos.messages import (
 )
 
 
+class _P1bPage(NamedTuple):
+    """The accepted values for one p1b, and the slot at which the next page starts; None in the last page."""
+
+    accepted: tuple[PValue, ...]
+    next_slot: int | None
+
+
 @dataclass(slots=True)
 class _EpochState:
     """An acceptor's promise and accepted values in one epoch."""
 
     view: View
     promised: Ballot = BOTTOM
+    #: By slot, the value that was accepted last. All slots are from ``lowest_slot`` to ``highest_slot``.
     accepted: dict[int, PValue] = field(default_factory=dict)
     lowest_slot: int = 0
     highest_slot: int = -1
@@ -62,6 +71,20 @@ class _EpochState:
         for slot in range(self.lowest_slot, min(below, self.highest_slot + 1)):
             self.accepted.pop(slot, None)
         self.lowest_slot = max(self.lowest_slot, below)
+
+    def read_page(self, from_slot: int, page_bytes: int) -> _P1bPage:
+        """Return the values from ``from_slot`` on that fit into ``page_bytes``. The first may exceed that size."""
+        page: list[PValue] = []
+        size_bytes = 0
+        for slot in range(max(from_slot, self.lowest_slot), self.highest_slot + 1):
+            pvalue = self.accepted.get(slot)
+            if pvalue is None:
+                continue
+            if page and size_bytes + len(pvalue.value) > page_bytes:
+                return _P1bPage(tuple(page), next_slot=slot)
+            page.append(pvalue)
+            size_bytes += len(pvalue.value)
+        return _P1bPage(tuple(page), next_slot=None)
 
 
 class Acceptor:
@@ -74,6 +97,7 @@ class Acceptor:
         self._epochs: dict[int, _EpochState] = {}
         #: The newest view that names this acceptor, None before it has joined one.
         self.view: View | None = None
+        #: The epochs before this one are dropped.
         self._first_epoch = 0
         #: Accepted values of slots below this one are dropped.
         self.truncated_below = 0
@@ -132,8 +156,19 @@ class Acceptor:
         if ballot > state.promised:
             state.promised = ballot
             self.outputs.persist.append(Promised(epoch, ballot))
-        page, next_slot = ((), None) if ballot < state.promised else self._page(state, message.from_slot)
-        answer = P1b(epoch, ballot, state.promised, message.from_slot, page, next_slot, self.truncated_below)
+        if ballot < state.promised:  # The scout is preempted, and has no use for the values.
+            page = _P1bPage((), next_slot=None)
+        else:
+            page = state.read_page(message.from_slot, self._page_bytes)
+        answer = P1b(
+            epoch=epoch,
+            ballot=ballot,
+            promised=state.promised,
+            from_slot=message.from_slot,
+            accepted=page.accepted,
+            next_slot=page.next_slot,
+            truncated_below=self.truncated_below,
+        )
         self._reply(source, answer)
 
     def _receive_p2a(self, source: Member, message: P2a) -> None:
@@ -159,45 +194,37 @@ class Acceptor:
         if state is None and self._refuse_if_dropped(source, message.epoch):
             return
         if state is not None and message.truncate_below > self.truncated_below:
-            ended = [e for e in self._epochs if e < self._first_of_slot(message.truncate_below)]
-            truncated = Truncated(message.truncate_below, max(ended, default=self._first_epoch - 1) + 1)
+            truncated = Truncated(message.truncate_below, self._first_needed_epoch(message.truncate_below))
             self._truncate(truncated)
             self.outputs.persist.append(truncated)
-        self._reply(
-            source, Pong(message.epoch, state.promised if state else BOTTOM, message.nonce, self.truncated_below)
-        )
+        # An acceptor answers even if it has not joined the epoch, since a leader pings those that it may want to add.
+        promised = state.promised if state else BOTTOM
+        self._reply(source, Pong(message.epoch, promised, message.nonce, self.truncated_below))
 
-    def _first_of_slot(self, below: int) -> int:
-        """Return the newest known epoch that starts at or before slot ``below``. No replica needs earlier epochs."""
-        return max((e for e, state in self._epochs.items() if state.view.first_slot <= below), default=0)
+    def _first_needed_epoch(self, truncate_below: int) -> int:
+        """Return the new ``_first_epoch`` for a log that begins at the slot ``truncate_below``.
+
+        That slot is in the newest known epoch that starts at or before it, or in a later one. So no replica needs the
+        known epochs before that one.
+        """
+        begun = [epoch for epoch, state in self._epochs.items() if state.view.first_slot <= truncate_below]
+        newest_begun = max(begun, default=0)
+        ended = [epoch for epoch in self._epochs if epoch < newest_begun]
+        return max(ended) + 1 if ended else self._first_epoch
 
     def _truncate(self, truncated: Truncated) -> None:
         self.truncated_below = truncated.below
         self._first_epoch = truncated.first_epoch
-        for epoch in [e for e in self._epochs if e < truncated.first_epoch]:
-            del self._epochs[epoch]
+        self._epochs = {epoch: state for epoch, state in self._epochs.items() if epoch >= truncated.first_epoch}
         for state in self._epochs.values():
             state.drop_below(truncated.below)
 
     def _refuse_if_dropped(self, source: Member, epoch: int) -> bool:
-        """Return whether the epoch is dropped, and if so send ``source`` a reply with the newest view (Rule P7)."""
+        """Return whether the epoch is dropped, and if so tell ``source``, which lags, the newest view (Rule P7)."""
         if epoch >= self._first_epoch or self.view is None:
             return False
         self._reply(source, NewerView(self.view))
         return True
-
-    def _page(self, state: _EpochState, from_slot: int) -> tuple[tuple[PValue, ...], int | None]:
-        page: list[PValue] = []
-        size = 0
-        for slot in range(max(from_slot, state.lowest_slot), state.highest_slot + 1):
-            pvalue = state.accepted.get(slot)
-            if pvalue is None:
-                continue
-            if page and size + len(pvalue.value) > self._page_bytes:
-                return tuple(page), slot
-            page.append(pvalue)
-            size += len(pvalue.value)
-        return tuple(page), None
 
     def _adopt(self, view: View) -> None:
         self._epochs[view.epoch] = _EpochState(view, lowest_slot=max(view.first_slot, self.truncated_below))

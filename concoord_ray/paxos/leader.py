@@ -90,7 +90,7 @@ class Leader:
         self.adopted_below = 0
         #: The slot of this leadership's stop-sign, None if it has proposed none.
         self.stop_slot: int | None = None
-        #: Whether ``Replica`` holds back new proposals (Rule P9).
+        #: Whether new proposals wait until the other replicas have entered this epoch (``epoch_sync``, Rule P9).
         self.is_held = False
         #: The acceptors to ask first. All are asked until it is known which answer soonest.
         self.thrift = Thrift(view.acceptors)
@@ -134,7 +134,7 @@ class Leader:
         self.dropped_below = 0
         self._scout = _Scout(from_slot, now_s, dict.fromkeys(self.view.acceptors, from_slot))
         for acceptor in self.view.acceptors:
-            self._ask(acceptor, from_slot)
+            self._send_p1a(acceptor, from_slot)
 
     def retire(self) -> None:
         """Stop leading or scouting. Undecided proposals are left to the next leader's phase 1."""
@@ -158,16 +158,17 @@ class Leader:
         scout = self._scout
         if scout is None or not message.ballot == message.promised == self.ballot:
             return False
-        if scout.owed.get(source) != message.from_slot:
+        if scout.owed.get(source) != message.from_slot:  # A page that is repeated, or out of order.
             return False
         if message.truncated_below > scout.from_slot and not self.is_leading:
+            # The acceptor cannot report values that may be chosen. Counting it, we might fill their slots with others.
             self.dropped_below = max(self.dropped_below, message.truncated_below)
             return False
         if not self.is_leading:
             self._gather(scout, message.accepted)
         if message.next_slot is not None and not self.is_leading:
             scout.owed[source] = message.next_slot
-            self._ask(source, message.next_slot)
+            self._send_p1a(source, message.next_slot)
             return False
         del scout.owed[source]
         if self.is_leading or len(self.view.acceptors) - len(scout.owed) < self.quorum:
@@ -199,7 +200,7 @@ class Leader:
     def resend_to(self, acceptor: Member) -> None:
         """Resend the p1a and p2a messages that an acceptor has not answered, after reconnecting to it."""
         if self._scout is not None and acceptor in self._scout.owed:
-            self._ask(acceptor, self._scout.owed[acceptor])
+            self._send_p1a(acceptor, self._scout.owed[acceptor])
         for slot, commander in self._commanders.items():
             if acceptor not in commander.accepted_by:
                 self._outputs.send.append(Send((acceptor,), P2a(self.view.epoch, self.ballot, slot, commander.value)))
@@ -215,20 +216,21 @@ class Leader:
     def tick(self, now_s: float) -> None:
         """Resend p1a and p2a messages that have gone unanswered for the retransmission interval."""
         self.ask_spared(now_s - LATE_S)
-        patience = now_s - self._retransmit_interval_s
-        if self._scout is not None and self._scout.sent_at_s <= patience:
+        overdue_before_s = now_s - self._retransmit_interval_s
+        if self._scout is not None and self._scout.sent_at_s <= overdue_before_s:
             self._scout.sent_at_s = now_s
             for acceptor, from_slot in self._scout.owed.items():
-                self._ask(acceptor, from_slot)
+                self._send_p1a(acceptor, from_slot)
         for slot, commander in self._commanders.items():
-            if commander.sent_at_s <= patience:
+            if commander.sent_at_s <= overdue_before_s:
                 commander.sent_at_s = now_s
                 commander.spared = ()
-                missing = tuple(a for a in self.view.acceptors if a not in commander.accepted_by)
+                missing = tuple(acceptor for acceptor in self.view.acceptors if acceptor not in commander.accepted_by)
                 self._outputs.send.append(Send(missing, P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     @staticmethod
     def _gather(scout: _Scout, accepted: tuple[PValue, ...]) -> None:
+        """Keep for each slot the value of the highest ballot, because that one may be chosen already (Rule P4)."""
         for pvalue in accepted:
             best = scout.shown.get(pvalue.slot)
             if best is None or pvalue.ballot > best.ballot:
@@ -245,7 +247,7 @@ class Leader:
                 best = scout.shown.get(slot)
                 value = best.value if best is not None else self._noop
                 self._adopted.append(Decided(slot, value))
-            if is_stop_sign(value):
+            if is_stop_sign(value):  # Whatever was accepted above it is void (Rule P6).
                 self.stop_slot = slot
                 self.next_slot = slot + 1
                 break
@@ -254,8 +256,9 @@ class Leader:
         self.advance(now_s)
 
     def _command(self, slot: int, value: bytes, now_s: float) -> None:
+        """Begin phase 2 for a slot: ask the quickest acceptors to accept the value."""
         self._commanders[slot] = _Commander(value, now_s, self.thrift.spared)
         self._outputs.send.append(Send(self.thrift.asked, P2a(self.view.epoch, self.ballot, slot, value)))
 
-    def _ask(self, acceptor: Member, from_slot: int) -> None:
+    def _send_p1a(self, acceptor: Member, from_slot: int) -> None:
         self._outputs.send.append(Send((acceptor,), P1a(self.view, self.ballot, from_slot)))

@@ -21,8 +21,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import COPIES, Truncation, is_long
 from concoord_ray.paxos.messages import Member, View, ordinal_of
+from concoord_ray.paxos.progress import ProgressTracker
+from concoord_ray.paxos.truncation import COPIES, Truncation, is_long
 
 #: An acceptor counts as alive if it has answered within this many heartbeats.
 _ALIVE_HEARTBEATS = 5
@@ -49,38 +50,54 @@ def is_reached(size: Size, resized_slot: int, standings: Sequence[tuple[View | N
     replica that restarts from an older snapshot would need the acceptors of an older view.
     """
     views = {view for view, _ in standings}
-    view = next(iter(views), None)
-    if len(standings) != size.replicas or len(views) != 1 or view is None or view.first_slot <= resized_slot:
+    if len(standings) != size.replicas or len(views) != 1:
         return False
-    if Size(len(view.acceptors), len(view.replicas)) != size or max(map(ordinal_of, view.replicas)) >= size.replicas:
+    (view,) = views
+    if view is None or view.first_slot <= resized_slot or not _has_size(view, size):
         return False
-    if any(ordinal_of(acceptor.index) >= size.acceptors for acceptor in view.acceptors):
-        return False
-    saved = sum(durable_slot >= view.first_slot for _, durable_slot in standings)
-    return saved >= min(COPIES, size.replicas)
+    n_saved = sum(durable_slot >= view.first_slot for _, durable_slot in standings)
+    return n_saved >= min(COPIES, size.replicas)
+
+
+def _has_size(view: View, size: Size) -> bool:
+    """Return whether a view has the wanted numbers of members, and none whose ordinal is surplus."""
+    return (
+        Size(len(view.acceptors), len(view.replicas)) == size
+        and all(ordinal_of(acceptor.index) < size.acceptors for acceptor in view.acceptors)
+        and all(ordinal_of(index) < size.replicas for index in view.replicas)
+    )
 
 
 class ViewPlanner:
     """Tracks which acceptors are alive, and computes the next view for this replica to propose when it leads."""
 
-    def __init__(self, index: int, config: Config) -> None:
+    def __init__(self, index: int, progress: ProgressTracker, truncation: Truncation, config: Config) -> None:
         #: The size that users want, and the slot of the command that set it.
         self.size = Size(config.acceptors, config.replicas)
         self._resized_slot = -1
         #: When each acceptor last answered, including acceptors outside the view.
         self.heard_at_s: dict[Member, float] = {}
-        self._index = index
-        self._config = config
-        self._reported: dict[int, Member] = {}
+        #: By index, the acceptors that the registries list.
+        self._listed: dict[int, Member] = {}
         #: Acceptors whose connection has closed since their last answer. They do not count as alive.
         self._closed: set[Member] = set()
+        self._index = index
+        self._progress = progress
+        self._truncation = truncation
+        self._config = config
 
     def resize(self, size: Size, resized_slot: int) -> None:
         """Record the wanted numbers of acceptors and replicas, as set by the command in ``resized_slot``."""
         self.size = size
         self._resized_slot = resized_slot
 
-    def heard(self, acceptor: Member, now_s: float) -> None:
+    # Which acceptors are alive.
+
+    def set_acceptors(self, acceptors: tuple[Member, ...]) -> None:
+        """Record the acceptors that the registries currently list, whether or not they are in the view."""
+        self._listed = {acceptor.index: acceptor for acceptor in acceptors}
+
+    def record_answer(self, acceptor: Member, now_s: float) -> None:
         """Note that an acceptor has answered."""
         self.heard_at_s[acceptor] = now_s
         if self._closed:
@@ -96,97 +113,101 @@ class ViewPlanner:
         latest = sorted((self.heard_at_s.get(acceptor, -math.inf) for acceptor in view.acceptors), reverse=True)
         return latest[view.quorum - 1]
 
-    def set_acceptors(self, acceptors: tuple[Member, ...]) -> None:
-        """Record the acceptors that the registries currently list, whether or not they are in the view."""
-        self._reported = {acceptor.index: acceptor for acceptor in acceptors}
-
-    def candidates(self, view: View) -> tuple[Member, ...]:
+    def acceptors_outside(self, view: View) -> tuple[Member, ...]:
         """Return the acceptors that the registries list but that are not in ``view``."""
-        return tuple(member for member in self._reported.values() if member not in view.acceptors)
+        return tuple(acceptor for acceptor in self._listed.values() if acceptor not in view.acceptors)
 
-    def following(
-        self, view: View, next_slot: int, truncation: Truncation, log_bytes: int, now_s: float
-    ) -> View | None:
-        """Return the view to propose in ``next_slot``, None if ``view`` should stay.
+    def _is_alive(self, acceptor: Member, now_s: float) -> bool:
+        alive_since_s = now_s - _ALIVE_HEARTBEATS * self._config.heartbeat_interval_s
+        return acceptor not in self._closed and self._has_answered_since(acceptor, alive_since_s)
+
+    def _has_answered_since(self, acceptor: Member, since_s: float) -> bool:
+        return self.heard_at_s.get(acceptor, -math.inf) >= since_s
+
+    def _forget_unlisted(self, view: View) -> None:
+        """Forget acceptors that are neither in the view nor listed by the registries."""
+        if len(self.heard_at_s) > len(view.acceptors) + len(self._listed):
+            known = {*view.acceptors, *self._listed.values()}
+            self.heard_at_s = {acceptor: at_s for acceptor, at_s in self.heard_at_s.items() if acceptor in known}
+            self._closed &= known
+
+    # The next view.
+
+    def plan_next_view(self, view: View, stop_slot: int, log_bytes: int, now_s: float) -> View | None:
+        """Return the view for a stop-sign in ``stop_slot``, None if ``view`` should stay.
 
         A resize always leads to a new view, even with the same members. ``is_reached`` explains why.
         """
-        acceptors, replicas = self.wanted(view, truncation, log_bytes, now_s)
-        if (acceptors, replicas) == (view.acceptors, view.replicas) and self._resized_slot < view.first_slot:
+        self._forget_unlisted(view)
+        acceptors = self.choose_acceptors(view, now_s)
+        replicas = self.choose_replicas(view, log_bytes)
+        was_resized = self._resized_slot >= view.first_slot
+        if acceptors == view.acceptors and replicas == view.replicas and not was_resized:
             return None
-        return View(view.epoch + 1, acceptors, replicas, next_slot + 1)
+        return View(epoch=view.epoch + 1, acceptors=acceptors, replicas=replicas, first_slot=stop_slot + 1)
 
-    def wanted(
-        self, view: View, truncation: Truncation, log_bytes: int, now_s: float
-    ) -> tuple[tuple[Member, ...], tuple[int, ...]]:
-        """Return the acceptors and replicas that the view should have."""
-        self._forget(view)
-        alive_since_s = now_s - _ALIVE_HEARTBEATS * self._config.heartbeat_interval_s
-        named = {ordinal_of(member.index): member for member in view.acceptors}
+    def choose_acceptors(self, view: View, now_s: float) -> tuple[Member, ...]:
+        """Return the acceptors that the next view should have."""
+        incumbents = {ordinal_of(acceptor.index): acceptor for acceptor in view.acceptors}
+        # For each ordinal, the living acceptor with the highest index: the latest successor.
         newest = {
-            ordinal_of(index): member
-            for index, member in sorted(self._reported.items())
-            if self._answers(member, alive_since_s)
+            ordinal_of(index): acceptor
+            for index, acceptor in sorted(self._listed.items())
+            if self._is_alive(acceptor, now_s)
         }
-        acceptors: list[Member] = []
+        chosen: list[Member] = []
         for ordinal in range(self.size.acceptors):
-            member = named.get(ordinal)
-            other = newest.get(ordinal)
-            if member is None or (other is not None and self._replaces(other, member, now_s)):
-                member = other
-            if member is not None:
-                acceptors.append(member)
-        answering = sum(self._answers(member, alive_since_s) for member in acceptors)
-        voting = tuple(acceptors) if 2 * answering > len(acceptors) else view.acceptors
-        return voting, self._wanted_replicas(view, truncation, log_bytes)
+            incumbent = incumbents.get(ordinal)
+            newcomer = newest.get(ordinal)
+            if newcomer is not None and (incumbent is None or self._may_replace(newcomer, incumbent, now_s)):
+                chosen.append(newcomer)
+            elif incumbent is not None:
+                chosen.append(incumbent)
+        # A view without a living majority could decide nothing, not even its own end (Rule P8).
+        n_alive = sum(self._is_alive(acceptor, now_s) for acceptor in chosen)
+        return tuple(chosen) if 2 * n_alive > len(chosen) else view.acceptors
 
-    def _replaces(self, other: Member, member: Member, now_s: float) -> bool:
-        if other.index == member.index:
-            return not self._heard_since(member, now_s - _REPLACE_AFTER_S)
-        return other.index > member.index
+    def _may_replace(self, newcomer: Member, incumbent: Member, now_s: float) -> bool:
+        """Return whether the newcomer is a successor of the incumbent, or another incarnation of a silent one."""
+        if newcomer.index == incumbent.index:
+            return not self._has_answered_since(incumbent, now_s - _REPLACE_AFTER_S)
+        return newcomer.index > incumbent.index
 
-    def _replica_for(self, ordinal: int, view: View, truncation: Truncation) -> int:
+    def choose_replicas(self, view: View, log_bytes: int) -> tuple[int, ...]:
+        """Return the indices of the next view's replicas, or ``view.replicas`` if no wanted replica is reachable."""
+        progress = self._progress
+        is_log_long = is_long(log_bytes, self._config)
+        wanted = [self._replica_for(ordinal, view) for ordinal in range(self.size.replicas)]
+        chosen = [index for index in wanted if self._may_be_in_view(index, view, is_log_long=is_log_long)]
+        # A stalled replica would hold up truncation for everybody. It is left out if a working follower remains.
+        working = [index for index in chosen if index == self._index or not progress.is_stalled(index)]
+        if is_log_long and any(progress.report_of(index) is not None for index in working):
+            chosen = working
+        is_any_reachable = any(index == self._index or progress.report_of(index) is not None for index in chosen)
+        return tuple(chosen) if is_any_reachable else view.replicas
+
+    def _replica_for(self, ordinal: int, view: View) -> int:
         """Return the index of the replica that the next view should have at ``ordinal`` (see ``ordinal_of``).
 
         For ordinal 2, that is replica 2 until a successor such as replica 102 has caught up. A successor that is too
         slow for that gets the place all the same, or a drain would last as long as the load.
         """
-        held = view.replica_at(ordinal)
-        there = [replica.index for replica in truncation.progress if ordinal_of(replica.index) == ordinal]
-        if held is None:
-            return max(there, default=ordinal)
-        return max([held, *(index for index in there if truncation.has_caught_up(index, view, or_is_slow=True))])
+        progress = self._progress
+        incumbent = view.replica_at(ordinal)
+        reporting = [replica.index for replica in progress.reports if ordinal_of(replica.index) == ordinal]
+        if incumbent is None:
+            return max(reporting, default=ordinal)
+        truncated_below = self._truncation.below
+        ready = [index for index in reporting if progress.has_caught_up(index, view, truncated_below, or_is_slow=True)]
+        return max([incumbent, *ready])
 
-    def _wanted_replicas(self, view: View, truncation: Truncation, log_bytes: int) -> tuple[int, ...]:
-        """Return the indices of the next view's replicas, or ``view.replicas`` if no wanted replica is reachable."""
-        wanted = []
-        for ordinal in range(self.size.replicas):
-            index = self._replica_for(ordinal, view, truncation)
-            if index == self._index or index in view.replicas:
-                keep = index == self._index or not (truncation.is_away(index) and is_long(log_bytes, self._config))
-            else:
-                progress = truncation.progress_of(index)
-                may_enter = progress is not None and progress.applied_slot >= truncation.below
-                keep = may_enter and not truncation.is_stalled(index)
-            if keep:
-                wanted.append(index)
-        moving = [index for index in wanted if index == self._index or not truncation.is_stalled(index)]
-        if is_long(log_bytes, self._config) and any(truncation.progress_of(index) is not None for index in moving):
-            wanted = moving
-        return tuple(wanted) if any(self._is_there(index, truncation) for index in wanted) else view.replicas
-
-    def _is_there(self, index: int, truncation: Truncation) -> bool:
-        return index == self._index or truncation.progress_of(index) is not None
-
-    def _answers(self, acceptor: Member, since_s: float) -> bool:
-        return acceptor not in self._closed and self._heard_since(acceptor, since_s)
-
-    def _heard_since(self, acceptor: Member, since_s: float) -> bool:
-        return self.heard_at_s.get(acceptor, since_s - 1) >= since_s
-
-    def _forget(self, view: View) -> None:
-        """Forget acceptors that are neither in the view nor listed by the registries."""
-        if len(self.heard_at_s) > len(view.acceptors) + len(self._reported):
-            known = {*view.acceptors, *self._reported.values()}
-            self.heard_at_s = {member: at_s for member, at_s in self.heard_at_s.items() if member in known}
-            self._closed &= known
+    def _may_be_in_view(self, index: int, view: View, *, is_log_long: bool) -> bool:
+        """Return whether a replica may stay in the view, or may enter it because it can go on from the log."""
+        if index == self._index:
+            return True
+        if index in view.replicas:
+            return not (is_log_long and self._progress.is_away(index))
+        report = self._progress.report_of(index)
+        if report is None or self._progress.is_stalled(index):
+            return False
+        return report.applied_slot >= self._truncation.below

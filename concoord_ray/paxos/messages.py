@@ -101,8 +101,9 @@ class Thrift(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, view: View, quickest: Container[Member]) -> Thrift:
         """Return a ``Thrift`` that asks the ``quickest`` acceptors first, and spares the rest of the view."""
-        asked = tuple(each for each in view.acceptors if each in quickest)
-        return cls(asked, tuple(each for each in view.acceptors if each not in quickest))
+        asked = tuple(acceptor for acceptor in view.acceptors if acceptor in quickest)
+        spared = tuple(acceptor for acceptor in view.acceptors if acceptor not in quickest)
+        return cls(asked, spared)
 
 
 #: The first byte of a stop-sign. No MessagePack value begins with this byte, so no batch of commands does.

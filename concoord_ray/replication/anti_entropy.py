@@ -170,7 +170,7 @@ class AntiEntropy:
             self._repairs.clear()
             self._examinations.clear()
         self._repairs.progress(self.copies.committed_below, now_s)
-        self._examinations.progress(replica.truncation.applied_slot, now_s)
+        self._examinations.progress(replica.progress.applied_slot, now_s)
         if (self.differences or self._other_replies or fault) and now_s >= self._report_at_s:
             self._report(replica, fault, now_s)
 
@@ -185,7 +185,7 @@ class AntiEntropy:
         After a restart all replicas may fail alike in the replay, as for a broken library. That is no difference.
         """
         adopted_below = replica.leader.adopted_below
-        if not replica.is_leader or self.differences or replica.truncation.applied_slot < adopted_below:
+        if not replica.is_leader or self.differences or replica.progress.applied_slot < adopted_below:
             return
         self._examinations.add(report.replies, report.slot)
         for fault in report.states:
@@ -205,7 +205,7 @@ class AntiEntropy:
         ``may_compare`` says that the time for a comparison has come.
         """
         slot = replica.leader.next_slot
-        applied_slot = replica.truncation.applied_slot
+        applied_slot = replica.progress.applied_slot
         work: dict[str, Any] = {}
         differences, repairs = self._repairs.take(slot, applied_slot, now_s)
         if differences or repairs:
@@ -225,7 +225,7 @@ class AntiEntropy:
         if stop is not None and may_be_repaired(stop):
             states.append(stop)
         replies = tuple(islice(self._other_replies, _MOST_REPORTED))
-        report = Differences(replica.truncation.applied_slot, tuple(states), replies)
+        report = Differences(replica.progress.applied_slot, tuple(states), replies)
         if not (states or replies):
             return
         self._report_at_s = now_s + self._report_interval_s

@@ -131,7 +131,7 @@ class Batcher:
         answered.
         """
         replica = self._replica
-        if replica.truncation.applied_slot < replica.leader.adopted_below:
+        if replica.progress.applied_slot < replica.leader.adopted_below:
             return False
         return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
 
@@ -162,7 +162,7 @@ class Batcher:
     def begin_leading(self) -> None:
         """Forget the proposals of an earlier leadership of this replica, which may have been lost."""
         self._stamped_slot = self._fired_until_ns = _UNSTAMPED
-        self._raised_from_slot = self._replica.truncation.applied_slot
+        self._raised_from_slot = self._replica.progress.applied_slot
 
     def executed(self, applied: Applied) -> None:
         """Keep those of the executor's results that the next batch needs."""
@@ -224,7 +224,7 @@ class Batcher:
         """If this replica leads, propose the digests that no batch has taken yet, for others to check (Rule R25)."""
         anti_entropy = self._anti_entropy
         leader = self._replica.leader
-        if self._replica.truncation.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
+        if self._replica.progress.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
             return
         while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
             copied_below = anti_entropy.copies.committed_below
@@ -248,7 +248,7 @@ class Batcher:
     def _propose_stamped(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, **fields: Any) -> None:
         """Propose a batch with the present time and the executor's last results. ``fields`` are further ones of it."""
         leader = self._replica.leader
-        applied_slot = self._replica.truncation.applied_slot
+        applied_slot = self._replica.progress.applied_slot
         stamp_ns = self._clock.now_ns(now_s)
         horizon_ns = self._horizon_ns
         digests = self._anti_entropy.digests

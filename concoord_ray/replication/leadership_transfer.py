@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import logging
 import math
+from typing import NamedTuple
 
-from concoord_ray.paxos.election import NEAR_S
+from concoord_ray.paxos.majority_times import NEAR_S
 from concoord_ray.paxos.messages import Member
 from concoord_ray.paxos.replica import Replica
 
@@ -39,7 +40,8 @@ class Stall:
         #: The slot that the executor has not got past for an election timeout, or None. The role sets it.
         self.slot: int | None = None
         self._replica = replica
-        self._passed_at_s: float | None = None
+        #: Since when another replica has been beyond that slot; None if none is.
+        self._overtaken_at_s: float | None = None
 
     @property
     def needs_slot(self) -> bool:
@@ -52,25 +54,26 @@ class Stall:
     def tick(self, now_s: float) -> None:
         """Hand the leadership to the replica that is furthest ahead, if this one leads and is stuck."""
         replica = self._replica
-        grace_s = _GRACE * replica.election.patience.timeout_s
-        ahead = self._ahead(self.slot) if self.slot is not None and replica.is_leader else []
+        if self.slot is None or not replica.is_leader:
+            self._overtaken_at_s = None
+            return
+        ahead = replica.progress.replicas_beyond(self.slot, replica.view)
         if not ahead:
-            self._passed_at_s = None
-        elif self._passed_at_s is None:
-            self._passed_at_s = now_s
-        elif now_s - self._passed_at_s >= grace_s and replica.hand_over(index := max(ahead)[1], now_s):
-            logger.warning(
-                "%s hands over to replica %d: its executor is stuck at slot %d", replica.me, index, self.slot
-            )
+            self._overtaken_at_s = None
+        elif self._overtaken_at_s is None:
+            self._overtaken_at_s = now_s
+        elif now_s - self._overtaken_at_s >= _GRACE * replica.election.patience.timeout_s:
+            furthest = max(ahead, key=lambda peer: (ahead[peer].applied_slot, peer.index))
+            if replica.hand_over(furthest.index, now_s):
+                message = "%s hands over to replica %d: its executor is stuck at slot %d"
+                logger.warning(message, replica.me, furthest.index, self.slot)
 
-    def _ahead(self, slot: int) -> list[tuple[int, int]]:
-        """Return the applied slot and the index of each replica that has executed ``slot``, and could lead."""
-        replica = self._replica
-        return [
-            (each.applied_slot, peer.index)
-            for peer, each in replica.truncation.progress.items()
-            if each.applied_slot > slot and not each.is_wrong and peer.index in replica.view.replicas
-        ]
+
+class _NearerReplica(NamedTuple):
+    """Another replica, and the time that it takes to reach a majority of the acceptors."""
+
+    majority_s: float
+    member: Member
 
 
 class SlowLink:
@@ -78,48 +81,62 @@ class SlowLink:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        #: This replica's time when it last found its link slow.
+        #: This replica's time to a majority when it last found its link slow.
         self._slow_s = 0.0
         #: When the pause began, and since when nothing has been in flight.
         self._paused_at_s = self._quiet_at_s = 0.0
+        #: For the replicas that this one has handed over to, the earliest time to do so again.
         self._not_before_s: dict[Member, float] = {}
 
     def tick(self, now_s: float) -> None:
         """Pause and then hand over, if this replica leads and another one is much nearer to a majority."""
         replica = self._replica
-        times = self._replica.majority_times
-        if replica.slow_link and times.samples_s and _MUCH * times.samples_s[-1] < self._slow_s:
-            replica.slow_link = ""
-            self._not_before_s = {}
-        own_s = times.quantile_s(0, now_s) if replica.is_leader else math.inf
-        nearer = self._nearer(own_s) if own_s < math.inf else []
-        if nearer:
-            self._slow_s = own_s
-            (other_s, other) = nearer[0]
-            replica.slow_link = f"a majority answers it in {own_s:.3f} s, and replica {other.index} in {other_s:.3f} s"
+        self._notice_recovery()
+        nearer = self._compare_links(now_s) if replica.is_leader else []
+        untried = [other.member for other in nearer if now_s >= self._not_before_s.get(other.member, now_s)]
         if not replica.is_pausing:
             self._paused_at_s = self._quiet_at_s = now_s
-        untried = [peer for _, peer in nearer if now_s >= self._not_before_s.get(peer, now_s)]
         replica.is_pausing = bool(untried)
         if untried:
             self._make_way(untried[0], now_s)
 
-    def _make_way(self, to: Member, now_s: float) -> None:
+    def _notice_recovery(self) -> None:
+        """Forget that this replica's link was slow, if its latest ping was much quicker."""
         replica = self._replica
-        timeout_s = self._replica.election.patience.timeout_s
+        samples_s = replica.quorum_check.times.samples_s
+        if replica.slow_link and samples_s and _MUCH * samples_s[-1] < self._slow_s:
+            replica.slow_link = ""
+            self._not_before_s = {}
+
+    def _compare_links(self, now_s: float) -> list[_NearerReplica]:
+        """Return the replicas that could lead and are much nearer to a majority, the nearest first.
+
+        If there are any, note this leader's link as slow.
+        """
+        replica = self._replica
+        own_s = replica.quorum_check.times.quantile_s(0, now_s)  # The quickest sample.
+        if own_s == math.inf:  # There are too few samples.
+            return []
+        nearer = sorted(
+            _NearerReplica(report.majority_s, peer)
+            for peer, report in replica.progress.reports.items()
+            if _MUCH * report.majority_s + NEAR_S < own_s and not report.is_wrong and replica.view.has(peer)
+        )
+        if nearer:
+            other_s, other = nearer[0]
+            self._slow_s = own_s
+            replica.slow_link = f"a majority answers it in {own_s:.3f} s, and replica {other.index} in {other_s:.3f} s"
+        return nearer
+
+    def _make_way(self, to: Member, now_s: float) -> None:
+        """Hand over once the link has stayed slow without any traffic. Give up if the pause takes too long."""
+        replica = self._replica
+        timeout_s = replica.election.patience.timeout_s
         measuring_s = _GRACE * timeout_s + 2 * self._slow_s
-        if replica.leader.slots_in_flight or not replica.truncation.has_caught_up(to.index, replica.view):
+        if replica.leader.slots_in_flight or not replica.has_caught_up(to.index):
             self._quiet_at_s = now_s
         if now_s - self._quiet_at_s >= measuring_s and replica.hand_over(to.index, now_s):
             self._not_before_s[to] = now_s + _AGAIN_S
             logger.warning("%s hands over to replica %d: %s", replica.me, to.index, replica.slow_link)
         elif now_s - self._paused_at_s >= _PAUSE_ELECTIONS * timeout_s + 2 * measuring_s:
-            replica.majority_times.samples_s.clear()  # This ends the pause, until there are enough samples again.
-
-    def _nearer(self, own_s: float) -> list[tuple[float, Member]]:
-        """Return the time of each replica that could lead and is much nearer to a majority, the nearest first."""
-        return sorted(
-            (each.majority_s, peer)
-            for peer, each in self._replica.truncation.progress.items()
-            if _MUCH * each.majority_s + NEAR_S < own_s and not each.is_wrong and self._replica.view.has(peer)
-        )
+            replica.quorum_check.times.samples_s.clear()  # This ends the pause, until there are enough samples again.

@@ -7,6 +7,7 @@ from collections import deque
 from concoord_ray.paxos.messages import Member
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import ShowOutput
+from concoord_ray.protocol.commands import NO_SESSION
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.printed_text import LooseOutput
 from concoord_ray.replication.reply_routes import Outbox
@@ -31,7 +32,7 @@ class OutputRelay:
         #: The output of the slots below this one was passed on already. A fault record has them executed again.
         self._next_slot = 0
 
-    def renewed(self, session: int, client: Member) -> None:
+    def record_renewal(self, session: int, client: Member) -> None:
         """Record which client has renewed a session's lease, and send it the output that has waited for that."""
         self._clients[session] = client
         for output in self._take_held(session):
@@ -52,10 +53,12 @@ class OutputRelay:
         return self._replica.is_leader and loose.slot >= max(self._replica.leader.adopted_below, self._next_slot)
 
     def _send(self, session: int, output: bytes) -> None:
+        """Send output to its session's client. Failing that, hold it until the next renewal, or show it here."""
         client = self._clients.get(session)
+        # Output must not overtake earlier output of the session that is still held.
         if client is not None and session not in self._held and self._outbox.try_send(client, ShowOutput(output)):
             return
-        if session and self._held_bytes < _HELD_BYTES:
+        if session != NO_SESSION and self._held_bytes < _HELD_BYTES:
             self._held.setdefault(session, []).append(output)
             self._held_bytes += len(output)
         else:

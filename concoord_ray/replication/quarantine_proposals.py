@@ -1,4 +1,9 @@
-"""Decide when a leader proposes a quarantine, and which skipped calls may have been answered (Rules R21, R22)."""
+"""Decide when a leader proposes a quarantine, and which skipped calls may have been answered (Rules R21, R22).
+
+A crash or hang of user code does not by itself settle a call's outcome, since it may happen on one node only. The
+executor waits at the fault. If another replica gets past that slot, the leader makes way for it. Otherwise the leader
+puts a fault record into the log, which has every replica skip the call and quarantine its object.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Ballot
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord, has_raised
+from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, Batch, FaultKind, FaultRecord, has_raised
 from concoord_ray.protocol.decoding import decode_outline
 
 #: A leader waits this many heartbeats for other replicas to report that they have executed a slot without its fault.
@@ -24,12 +29,14 @@ class QuarantineProposer:
         #: The fault at which this replica's executor waits, and since when.
         self.fault: FaultRecord | None = None
         self.fault_at_s = 0.0
+        #: This replica's differences from the leader's states, if ``fault`` is the first of them; else empty.
         self._differences: tuple[FaultRecord, ...] = ()
         self._replica = replica
         self._config = config
         #: This replica's last leadership, as epoch and ballot, and when it began.
         self._leadership: tuple[int, Ballot] | None = None
         self._leads_since_s = math.inf
+        #: Whether this leadership has proposed a record of ``fault``.
         self._is_proposed = False
         #: Faults that stop no executor, such as those that snapshots find.
         self._reported: list[FaultRecord] = []
@@ -40,13 +47,14 @@ class QuarantineProposer:
         The earliest of the ``differences`` from the leader's states counts as such a fault, although the executor goes
         on. So a replica that has any makes way for one that has none, and gives nobody its state (Rule R27).
         """
-        self._differences = () if fault else differences
-        fault = fault or next(iter(differences), None)
+        self._differences = differences if fault is None else ()
+        if self._differences:
+            fault = self._differences[0]
         if fault is not self.fault:
             self.fault = fault
             self.fault_at_s = now_s
             self._is_proposed = False
-            self._replica.truncation.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
+            self._replica.progress.stopped_slot = NEVER if fault is None or fault.slot == OUTSIDE_LOG else fault.slot
 
     def report(self, fault: FaultRecord) -> None:
         """Queue a fault that a snapshot has found, to be proposed as a fault record.
@@ -57,18 +65,11 @@ class QuarantineProposer:
             self._reported.append(fault)
 
     def is_survived(self) -> bool:
-        """Return whether another replica has executed the slot at which this replica's executor has a fault.
-
-        A replica whose state is wrong does not count: it is waiting for this replica's snapshot, and cannot take over.
-        """
-        replica = self._replica
+        """Return whether another replica has executed the slot at which this replica's executor has a fault."""
         fault = self.fault
         if fault is None or fault.slot == OUTSIDE_LOG or self._is_proposed:
             return False
-        return any(
-            each.applied_slot > fault.slot and not each.is_wrong and peer.index in replica.view.replicas
-            for peer, each in replica.truncation.progress.items()
-        )
+        return bool(self._replica.progress.replicas_beyond(fault.slot, self._replica.view))
 
     def tick(self, now_s: float) -> None:
         """Check for a change of leadership. A new leader proposes its fault record again, in case that was lost."""
@@ -92,16 +93,19 @@ class QuarantineProposer:
             return ()
         due = self._reported
         self._reported = []
-        is_complete = not self._differences or self._replica.truncation.applied_slot >= leader.next_slot
-        if self.fault is not None and not self._is_proposed and is_complete and self._has_waited(self.fault, now_s):
-            self._is_proposed = True
-            contradictions = [each for each in self._differences if each.kind is FaultKind.REPLY]
-            due += contradictions or self._differences or [self.fault]
+        if self.fault is not None and not self._is_proposed and self._has_waited(self.fault, now_s):
+            if not self._differences:
+                self._is_proposed = True
+                due.append(self.fault)
+            elif self._replica.progress.applied_slot >= leader.next_slot:
+                self._is_proposed = True
+                contradictions = [fault for fault in self._differences if fault.kind is FaultKind.REPLY]
+                due += contradictions or self._differences
         return tuple(map(self._complete, due))
 
     def _answered_below(self) -> int:
         """Return the slot below which this leader, or an earlier one, may have answered calls."""
-        return max(self._replica.leader.adopted_below, self._replica.truncation.applied_slot)
+        return max(self._replica.leader.adopted_below, self._replica.progress.applied_slot)
 
     def _has_waited(self, fault: FaultRecord, now_s: float) -> bool:
         """Return whether the other replicas have had enough time to execute the slot of ``fault`` without a fault.
@@ -109,28 +113,39 @@ class QuarantineProposer:
         There is no wait if the fault is outside the log, or is missing code for a call that cannot have been answered.
         Waiting would save nothing in these cases.
         """
-        is_new = fault.slot >= self._answered_below()
-        if fault.slot == OUTSIDE_LOG or (is_new and fault.is_missing_code and fault.entry != BEFORE_ENTRIES):
+        if fault.slot == OUTSIDE_LOG:
             return True
-        if is_new and now_s - self.fault_at_s < _GRACE_HEARTBEATS * self._config.heartbeat_interval_s:
-            return False
+        if fault.slot >= self._answered_below():
+            if fault.is_missing_code and fault.entry != BEFORE_ENTRIES:
+                return True
+            if now_s - self.fault_at_s < _GRACE_HEARTBEATS * self._config.heartbeat_interval_s:
+                return False
+        # A new leader has no reports of the other replicas yet.
         return now_s - self._leads_since_s >= self._config.election_timeout_s
 
     def _complete(self, fault: FaultRecord) -> FaultRecord:
         """Complete a fault for the log: set its slot, and say which of the skipped calls may have been answered."""
-        replica = self._replica
-        below = self._answered_below()
-        if fault.slot == OUTSIDE_LOG:
-            return replace(fault, slot=replica.leader.next_slot, entry=BEFORE_ENTRIES)
-        if fault.slot >= below or fault.kind is FaultKind.STATE:
+        answered_below = self._answered_below()
+        if fault.slot == OUTSIDE_LOG:  # It skips nothing, and applies from the slot that carries it.
+            return replace(fault, slot=self._replica.leader.next_slot, entry=BEFORE_ENTRIES)
+        if fault.slot >= answered_below or fault.kind is FaultKind.STATE:
             return fault
-        if fault.kind is FaultKind.REPLY:
-            return replace(fault, answered_below=below, keeps_calls=True)
-        later = [decode_outline(each.value) for each in replica.learner.page(fault.slot, replica.learner.log_bytes)]
-        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):
+        if fault.kind is FaultKind.REPLY:  # It was found by a leader's digest of the reply, so that call has run.
+            return replace(fault, answered_below=answered_below, keeps_calls=True)
+        learner = self._replica.learner
+        batches = [decode_outline(decided.value) for decided in learner.page(fault.slot, learner.log_bytes)]
+        if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):  # No caller has got the object.
             return fault
-        has_run = replica.truncation.applied_slot > fault.slot or any(each.applied_below > fault.slot for each in later)
-        # These show it even if no call has followed.
-        has_run |= any(digests.slot >= fault.slot for batch in later for digests in batch.digests)
-        has_run |= any(copy.slot >= fault.slot for batch in later for copy in batch.copies)
-        return replace(fault, answered_below=below, keeps_calls=has_run or fault.is_missing_code)
+        was_executed = self._replica.progress.applied_slot > fault.slot or _shows_execution(batches, fault.slot)
+        return replace(fault, answered_below=answered_below, keeps_calls=was_executed or fault.is_missing_code)
+
+
+def _shows_execution(batches: list[Batch], slot: int) -> bool:
+    """Return whether any of the batches shows that its leader had executed ``slot``."""
+    for batch in batches:
+        if batch.applied_below > slot:
+            return True
+        # Digests and copies show it even if no call has followed.
+        if any(digests.slot >= slot for digests in batch.digests) or any(copy.slot >= slot for copy in batch.copies):
+            return True
+    return False

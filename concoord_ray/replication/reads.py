@@ -100,13 +100,13 @@ class Reads:
             return True
         # This is ``can_end_or_begin_round``, without the cost of a call.
         if self._round is not None:
-            return self._replica.confirmed_nonce >= self._round.nonce
+            return self._replica.quorum_check.confirmed_nonce >= self._round.nonce
         return bool(self._awaiting_round) and self._replica.may_confirm
 
     def can_end_or_begin_round(self) -> bool:
         """Return whether a majority has confirmed the present round, or waiting reads can begin the next."""
         if self._round is not None:
-            return self._replica.confirmed_nonce >= self._round.nonce
+            return self._replica.quorum_check.confirmed_nonce >= self._round.nonce
         return bool(self._awaiting_round) and self._replica.may_confirm
 
     def add(self, entry: Entry, size_bytes: int) -> None:
@@ -118,7 +118,7 @@ class Reads:
     def advance(self, now_s: float) -> None:
         """Move reads on to their next stage, and begin a confirmation round if one is needed."""
         replica = self._replica
-        if self._round is not None and replica.confirmed_nonce >= self._round.nonce:
+        if self._round is not None and replica.quorum_check.confirmed_nonce >= self._round.nonce:
             self._awaiting_barrier.append(self._round)
             self._round = None
         while self._awaiting_barrier and self._awaiting_barrier[0].barrier <= replica.learner.next_slot:

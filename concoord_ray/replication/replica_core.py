@@ -126,7 +126,7 @@ class ReplicaCore:
     @property
     def applied_slot(self) -> int:
         """Every slot below this one is applied here."""
-        return self.replica.truncation.applied_slot
+        return self.replica.progress.applied_slot
 
     @property
     def checked_slot(self) -> int:
@@ -222,7 +222,7 @@ class ReplicaCore:
             self.replica.receive(source, message, now_s)
             if isinstance(message, Heartbeat) and source == self.replica.election.leader:
                 self.clock.set(message.time_ns, now_s)
-                self.state.lag.heard(message.applied_slot, now_s)
+                self.state.lag.record_heartbeat(message.applied_slot, now_s)
         self._notice_leadership(now_s)
 
     def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
@@ -234,7 +234,7 @@ class ReplicaCore:
         elif not self.replica.leader.is_leading:
             self.announcer.tell_leadership(client)
             if type(message) is KeepAlive and message.session == NO_SESSION:
-                self.replica.probed(now_s)
+                self.replica.receive_probe(now_s)
         elif type(message) is Request or type(message) is Read:
             if client.role is _CLIENT:  # A call that a gateway sends does not show that the session's process lives.
                 self.leases.renew(message.entry.session, now_s)
@@ -253,14 +253,14 @@ class ReplicaCore:
         silence_s = now_s - self.replica.majority_heard_at_s
         if is_open and silence_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s:
             self.outbox.send(client, Kept(message.session, message.sent_ns))
-            self.output.renewed(message.session, client)
+            self.output.record_renewal(message.session, client)
 
     # The executor's results.
 
     def executed(self, applied: Applied, now_s: float) -> None:
         """Handle the executor's results for some slots, and send their replies."""
         replica = self.replica
-        replica.truncation.applied_slot = applied.next_slot
+        replica.progress.applied_slot = applied.next_slot
         if applied.time_ns > self.clock.now_ns(now_s):
             self.clock.set(applied.time_ns, now_s)
         if self.reads.awaiting_time:

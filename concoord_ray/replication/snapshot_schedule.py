@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import COPIES, Learner
+from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.paxos.truncation import COPIES
 
 #: This many slots make a snapshot due, however small they are.
 _LOG_SLOTS = 16384
@@ -110,7 +111,7 @@ class SnapshotSchedule:
 
     def is_due(self, replica: Replica) -> bool:
         """Return whether this replica should take a snapshot now. The docstring of the class gives the reasons."""
-        applied_slot = replica.truncation.applied_slot
+        applied_slot = replica.progress.applied_slot
         view = replica.view
         if self._is_writing:
             return False
@@ -123,7 +124,7 @@ class SnapshotSchedule:
             return is_wanted
         is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _LEAST_AGEING_BYTES)
         growth = self._log_bytes / max(self._last_bytes, self._least_bytes)
-        if replica.is_leader and replica.truncation.present(view) >= COPIES:
+        if replica.is_leader and replica.progress.count_reporting(view) >= COPIES:
             return self._has_log_files and (is_wanted or is_old or growth >= _LEADER_GROWTH)
         is_filling_up = self._value_bytes >= self._most_bytes  # Without overhead per slot, like ``max_log_bytes``.
         is_needed_for_restart = self.durable_slot < max(view.first_slot, replica.learner.first_slot)

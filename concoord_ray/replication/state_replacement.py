@@ -132,7 +132,7 @@ class StateReplacement:
     def tick(self, now_s: float) -> None:
         """Request missing chunks, drop a snapshot that nobody pulls, and decide whether this replica may lead."""
         replica = self._replica
-        replica.truncation.is_wrong = self.is_wrong
+        replica.progress.is_wrong = self.is_wrong
         self._source.tick(now_s)
         self.trials.tick(replica, now_s)
         self.fault_records.tick(now_s)
@@ -177,7 +177,7 @@ class StateReplacement:
         be local to the follower's node.
         """
         replica = self._replica
-        self.trials.failed(failure, replica.truncation.applied_slot, now_s)
+        self.trials.failed(failure, replica.progress.applied_slot, now_s)
         self._send_all(self._source.refuse_waiting())
         if replica.is_leader:
             for fault in faults[:_MOST_FAULT_RECORDS]:
@@ -190,9 +190,9 @@ class StateReplacement:
         if self.is_wrong:
             return make_refusal(pull.above)
         replica = self._replica
-        is_lagging = replica.is_lagging and not replica.is_leader
-        reachable_slot = replica.truncation.applied_slot if is_lagging else replica.learner.next_slot
-        next_slot = min(reachable_slot, replica.truncation.stopped_slot)
+        is_lagging = replica.progress.is_lagging and not replica.is_leader
+        reachable_slot = replica.progress.applied_slot if is_lagging else replica.learner.next_slot
+        next_slot = min(reachable_slot, replica.progress.stopped_slot)
         return self._source.answer(receiver, pull, replica.learner.first_slot, next_slot, now_s)
 
     # Other replicas' snapshots.
@@ -204,13 +204,13 @@ class StateReplacement:
         view = following_view(header.extra) or replica.view
         only_lags = self._only_lags()
         may_go_back = self.is_wrong or self._stopped_slot() is not None or self._differs() or only_lags
-        self.lag.got_snapshot()
+        self.lag.record_snapshot()
         if only_lags and header.gaps:  # The log still has what this snapshot lacks.
             return
         # If the snapshot is beyond the log, the log continues from it. Otherwise the slots after it are executed again.
         is_accepted = replica.install(view, header.next_slot, now_s)
         if not is_accepted and may_go_back:
-            is_accepted = replica.again_from(header.next_slot)
+            is_accepted = replica.redeliver_from(header.next_slot)
         if not is_accepted:
             return
         if only_lags:
@@ -264,7 +264,7 @@ class StateReplacement:
 
     def _stopped_slot(self) -> int | None:
         """Return the slot that this follower cannot execute, if any."""
-        slot = self._replica.truncation.stopped_slot
+        slot = self._replica.progress.stopped_slot
         return None if slot == NEVER or self._replica.is_leader else slot
 
     def _differs(self) -> bool:

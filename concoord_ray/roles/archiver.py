@@ -113,7 +113,7 @@ class Archiver:
         writer = self.writer
         writer.has_stopped |= replica.is_ending and not writer.is_over
         if not (replica.is_leader or writer.is_over):
-            writer.follow(replica.truncation.applied_slot)
+            writer.follow(replica.progress.applied_slot)
             others = (each for each in self._messenger.directory.members if each.member == replica.election.leader)
             if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
                 self._complete_at_s = now_s - (leader.archive.lag_s if leader.archive else 0)

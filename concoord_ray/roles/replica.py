@@ -338,7 +338,7 @@ class ReplicaRole(MessageHandler):
             is_leader=replica.is_leader,
             applied_slot=core.applied_slot,
             decided_slot=replica.read_barrier,
-            durable_slot=replica.truncation.durable_slot,
+            durable_slot=replica.progress.durable_slot,
             lagging=replica.lagging,
             slow_link=replica.slow_link,
             quarantined=core.quarantined,
@@ -551,7 +551,7 @@ class ReplicaRole(MessageHandler):
     def _take_snapshot_if_needed(self) -> None:
         core = self._core
         if core is not None and self._supervisor is not None:
-            core.replica.truncation.durable_slot = self._snapshot_store.durable_slot(core.replica)
+            core.replica.progress.durable_slot = self._snapshot_store.durable_slot(core.replica)
             self._snapshot_requests.take_if_needed(core, self._supervisor, self._archiver)
 
     def _wake(self) -> None:

@@ -193,7 +193,7 @@ class ReplicaMonitor:
             }
         meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
         if replica.is_leader:
-            slots = {peer.index: progress.applied_slot for peer, progress in replica.truncation.progress.items()}
+            slots = {peer.index: progress.applied_slot for peer, progress in replica.progress.reports.items()}
             for index, slot in sorted((slots | {replica.me.index: core.applied_slot}).items()):
                 meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
         return meter

@@ -13,9 +13,10 @@ from concoord_ray.disk.data_directories import open_furthest
 from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.disk.temp_snapshots import TempSnapshots
 from concoord_ray.errors import StorageFailed
-from concoord_ray.paxos.log import Learner, is_long
+from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.paxos.truncation import is_long
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.replication.snapshot_transfer import Snapshot
@@ -78,7 +79,7 @@ class SnapshotStore:
         """
         if isinstance(self._files, TempSnapshots) and self.fault:
             has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
-            progress = replica.truncation.own_progress(replica.view.epoch)
+            progress = replica.progress.make_report(replica.view.epoch)
             if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.is_wrong:
                 return max(self.schedule.durable_slot, progress.applied_slot)
         return self.schedule.durable_slot

@@ -32,7 +32,7 @@ class Writing:
         """Take and upload a snapshot if one is due. Return whether one was."""
         now_s = self.cluster.now_s
         self.writer.begin_snapshot(self.replica, now_s)
-        is_due = self.writer.taken(self.replica.truncation.applied_slot, 100, round(now_s * SECOND_NS)) is not None
+        is_due = self.writer.taken(self.replica.progress.applied_slot, 100, round(now_s * SECOND_NS)) is not None
         if is_due:
             self.writer.uploaded(now_s, has_failed=has_failed)
         return is_due
@@ -81,7 +81,7 @@ def test_a_chain_that_begins_with_a_snapshot_has_the_time_of_that_snapshot() -> 
     assert writing.upload()
     writing.cluster.now_s += 60
     manifest = writing.manifest()
-    assert (manifest.follows_gap, manifest.next_slot) == (True, writing.replica.truncation.applied_slot)
+    assert (manifest.follows_gap, manifest.next_slot) == (True, writing.replica.progress.applied_slot)
     assert [Timeline(manifest.stretches).stretches_with(each) for each in (taken_ns - 1, taken_ns)] == [[], [0]]
 
 
@@ -101,7 +101,7 @@ def test_a_run_is_released_by_the_first_manifest_that_has_its_final_state_in_a_s
     if is_named:
         assert writing.manifest().kind is ManifestKind.LOG
     replica = writing.replica
-    replica.view = replace(replica.view, is_last=True, first_slot=replica.truncation.applied_slot)
+    replica.view = replace(replica.view, is_last=True, first_slot=replica.progress.applied_slot)
     assert (writing.manifest().kind, writing.writer.is_released) == (ManifestKind.RELEASE, True)
 
 

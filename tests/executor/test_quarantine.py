@@ -686,7 +686,7 @@ def test_a_library_with_other_results_does_not_change_the_past(library: Library,
         user = here.create(Buggy).object_id
         assert call(here, user, "use_library", "scaled") == 3
         slot, roles = max(here.applied_slots()), [here.roles[Role.REPLICA, index] for index in range(3)]
-        until(lambda: all(role._core.replica.truncation.durable_slot >= slot for role in roles))
+        until(lambda: all(role._core.replica.progress.durable_slot >= slot for role in roles))
         call(here, user, "add")
         library.release("Renamed")
         here.restart(Role.REPLICA)

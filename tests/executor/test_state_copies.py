@@ -180,7 +180,7 @@ def notes_on(here: Members, name: str) -> list[bool]:
 def here() -> Iterator[Members]:
     """Two replicas that keep their whole log."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("concoord_ray.paxos.log._TRUNCATE_LOG_BYTES", 1 << 40)
+        patch.setattr("concoord_ray.paxos.truncation._TRUNCATE_LOG_BYTES", 1 << 40)
         with members(replicas=2, max_frame_bytes=1 << 20, **STEADY) as made, others_unharmed(made):
             yield made
             assert quarantined(made) == [set()] * 2

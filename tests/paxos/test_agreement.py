@@ -73,7 +73,7 @@ class Bag:
         for one in self.replicas.values():
             if one.is_leader and one.leader.slots_in_flight < 4:
                 self.proposed += 1
-                one.propose(b"%d" % self.proposed, self.now_s)
+                one.leader.propose(b"%d" % self.proposed, self.now_s)
                 self.collect(one.me, one.outputs)
 
     def restart(self, member: Member) -> None:

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from concoord_ray.paxos.election import Candidacy, LeaderElection, MajorityTimes
+from concoord_ray.paxos.election import Candidacy, LeaderElection
+from concoord_ray.paxos.majority_times import MajorityTimes
 from concoord_ray.paxos.messages import BOTTOM
 from tests.paxos.pieces import CONFIG, ballot, replica
 
@@ -33,7 +34,7 @@ def test_replicas_become_candidates_in_order_after_the_lost_leader(behind: int, 
     deadlines = {}
     for index in range(3):
         one = election(index, seed=index)
-        one.schedule_candidacy(5.0, 3, behind)
+        one.schedule_candidacy(5.0, 3, first_ordinal=behind + 1)
         deadlines[index] = one.deadline_s
     places = [deadlines[index] for index in line]
     assert places[0] == 5.0
@@ -43,8 +44,8 @@ def test_replicas_become_candidates_in_order_after_the_lost_leader(behind: int, 
 def test_the_next_ballot_is_above_all_ballots_seen() -> None:
     one = election(1)
     assert one.next_ballot() > BOTTOM
-    one.saw(ballot(6, 2))
-    one.saw(ballot(3, 0))
+    one.record_ballot(ballot(6, 2))
+    one.record_ballot(ballot(3, 0))
     assert one.next_ballot() > ballot(6, 2)
     assert one.next_ballot() > ballot(7, 1)
 
@@ -65,7 +66,7 @@ def test_a_follower_tries_to_lead_once_clients_have_missed_its_leader_for_half_a
     one.candidacy = Candidacy.SCOUT if obstacle == "a candidacy" else one.candidacy
     for next_slot, now_s in enumerate((10, 10.4, 10.5, 13, 13.1), 5):  # The last probe is too late to count with these.
         one.heard_at_s = now_s - (obstacle == "a silent leader")
-        tries.append(one.probed(next_slot, 5 - (obstacle == "a lag"), now_s))
+        tries.append(one.record_probe(next_slot, 5 - (obstacle == "a lag"), now_s))
     assert tries == [False, False, not obstacle, not obstacle, False]
 
 

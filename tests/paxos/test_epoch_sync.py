@@ -25,8 +25,8 @@ def entered(config: Config = CONFIG, connected: tuple[int, ...] = (1, 2), durabl
     for index in connected:
         one.connected(replica(index), 0.0)
     one.learner.jump(SECOND.first_slot)
-    one.truncation.applied_slot = SECOND.first_slot
-    one.truncation.durable_slot = durable_slot
+    one.progress.applied_slot = SECOND.first_slot
+    one.progress.durable_slot = durable_slot
     one._scout(0.0)
     for index in (0, 1):
         shown = replace(promise(one.leader.ballot, from_slot=SECOND.first_slot), epoch=1)
@@ -55,7 +55,7 @@ def test_a_leader_does_not_wait_for_absent_replicas() -> None:
     one = entered(connected=(1,))
     tell(one, 1)
     assert one.leader.may_propose
-    assert entered(connected=()).truncation.progress == {}
+    assert entered(connected=()).progress.reports == {}
     one = entered()
     tell(one, 1)
     one.disconnected(replica(2), 0.02)
@@ -114,7 +114,7 @@ def next_view_is_proposed(one: Replica, now_s: float) -> bool:
     other = acceptor(2, incarnation=1)
     one.set_members((acceptor(0), acceptor(1), other), tuple(map(replica, range(3))))
     for member in (acceptor(0), acceptor(1), other):
-        one.membership.heard(member, now_s)
+        one.membership.record_answer(member, now_s)
     sent(one.outputs)
     one.tick(now_s)
     return any(isinstance(m, P2a) and m.value == stop_sign(following(other)) for _, m in sent(one.outputs))
@@ -148,9 +148,9 @@ def test_the_next_view_waits_until_the_leader_has_executed_the_previous_epoch() 
     one = entered()
     tell(one, 1)
     tell(one, 2)
-    one.truncation.applied_slot = 4
+    one.progress.applied_slot = 4
     assert not next_view_is_proposed(one, 0.5)
-    one.truncation.applied_slot = 5
+    one.progress.applied_slot = 5
     assert next_view_is_proposed(one, 0.7)
 
 
@@ -180,5 +180,5 @@ def test_without_other_replicas_the_next_view_waits_only_for_the_leaders_disk() 
     one = entered(connected=(), durable_slot=0)
     one.leader.is_held = False
     assert not next_view_is_proposed(one, 1.0)
-    one.truncation.durable_slot = 5
+    one.progress.durable_slot = 5
     assert next_view_is_proposed(one, 1.2)

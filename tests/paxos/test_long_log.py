@@ -8,8 +8,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.paxos.log import Learner, Truncation
 from concoord_ray.paxos.messages import P2a, Pong, Progress, following_view
+from concoord_ray.paxos.progress import ProgressTracker
 from concoord_ray.paxos.replica import Replica
 from tests.paxos.pieces import CONFIG, NOOP, acceptor, promise, replica, sent, view
 
@@ -26,7 +26,7 @@ def leading(connected: tuple[int, ...] = (1, 2)) -> Replica:
     for index in connected:
         one.connected(replica(index), 0.0)
     one.learner.learn(0, b"x" * 60, is_final=True)
-    one.truncation.applied_slot = 1
+    one.progress.applied_slot = 1
     one._scout(0.0)
     for index in (0, 1):
         one.receive(acceptor(index), promise(one.leader.ballot, from_slot=1), 0.0)
@@ -53,9 +53,9 @@ def lead(
             one.receive(acceptor(index), Pong(0, one.leader.ballot, 0, 0), now_s)
         one.tick(now_s)
         for index in answering:
-            slot = one.truncation.applied_slot - 1 if index in moving else 0
+            slot = one.progress.applied_slot - 1 if index in moving else 0
             one.receive(replica(index), Progress(0, slot, 0), now_s)
-        one.truncation.applied_slot += bool(moving)
+        one.progress.applied_slot += bool(moving)
     return now_s
 
 
@@ -88,7 +88,7 @@ def test_a_pause_of_the_leader_leaves_no_replica_out() -> None:
     now_s = lead(one, 0.0, 3, answering=(1, 2))
     lead(one, now_s + 2 * TIMEOUT_S, 1, answering=())
     assert replicas_proposed(one) == []
-    assert one.truncation.present(view()) == 2
+    assert one.progress.count_reporting(view()) == 2
 
 
 def test_a_reconnected_replica_stays_in_the_view() -> None:
@@ -120,11 +120,10 @@ def test_a_replica_without_progress_is_left_out_until_it_makes_some() -> None:
     now_s = lead(one, now_s, 3, answering=(1, 2), moving=(1,))
     assert replicas_proposed(one) == [(0, 1)]
     left = view(epoch=1, replicas=2)
-    wanted = one.membership.wanted
-    assert wanted(left, one.truncation, 60, now_s)[1] == (0, 1)
-    one.receive(replica(2), Progress(0, one.truncation.applied_slot, 0), now_s)
-    one.truncation.decide(left, one.learner)
-    assert wanted(left, one.truncation, 60, now_s)[1] == (0, 1, 2)
+    assert one.membership.choose_replicas(left, log_bytes=60) == (0, 1)
+    one.receive(replica(2), Progress(0, one.progress.applied_slot, 0), now_s)
+    one.progress.count_heartbeat(left)
+    assert one.membership.choose_replicas(left, log_bytes=60) == (0, 1, 2)
 
 
 def test_no_replica_is_left_out_while_the_log_is_short() -> None:
@@ -142,11 +141,11 @@ def test_no_replica_is_left_out_if_the_leader_would_be_alone() -> None:
 
 
 def test_a_replica_is_stalled_after_ten_election_timeouts_behind_without_progress() -> None:
-    truncation, learner = Truncation(0, CONFIG), Learner()
-    truncation.applied_slot, stalled = 10, []
+    progress = ProgressTracker(0, CONFIG)
+    progress.applied_slot, stalled = 10, []
     heartbeats = round(10 * CONFIG.election_timeout_s / CONFIG.heartbeat_interval_s)
     for applied_slot in [5] * (heartbeats + 2) + [6]:
-        truncation.progressed(replica(1), Progress(0, applied_slot, 0), 0.0)
-        truncation.decide(view(), learner)
-        stalled.append(truncation.is_stalled(1))
+        progress.record_report(replica(1), Progress(0, applied_slot, 0), 0.0)
+        progress.count_heartbeat(view())
+        stalled.append(progress.is_stalled(1))
     assert stalled == [False] * (heartbeats + 1) + [True, False]

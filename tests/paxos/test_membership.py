@@ -7,9 +7,10 @@ from dataclasses import dataclass
 import pytest
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import Learner, Truncation
 from concoord_ray.paxos.membership import Size, ViewPlanner, is_reached
 from concoord_ray.paxos.messages import Progress, View
+from concoord_ray.paxos.progress import ProgressTracker
+from concoord_ray.paxos.truncation import Truncation
 from tests.paxos.pieces import acceptor, follower, replica, view
 
 SIZE = Size(acceptors=3, replicas=3)
@@ -63,26 +64,31 @@ def test_a_resize_needs_members_with_the_right_indices() -> None:
 # The view that the leader wants.
 
 
+def planner_of(index: int) -> tuple[ViewPlanner, ProgressTracker]:
+    progress = ProgressTracker(index, DEFAULTS)
+    return ViewPlanner(index, progress, Truncation(index, progress, DEFAULTS), DEFAULTS), progress
+
+
 def judged(size: Size, current: View, alive: tuple[int, ...], replicas: tuple[int, ...]) -> tuple[list[int], list[int]]:
     """Return the member indices of the view that replica 0 wants while these acceptors and other replicas answer."""
-    membership, truncation = ViewPlanner(0, DEFAULTS), Truncation(0, DEFAULTS)
+    membership, progress = planner_of(0)
     membership.size = size
     for index in alive:
-        membership.heard(acceptor(index), 10.0)
+        membership.record_answer(acceptor(index), 10.0)
     for index in replicas:
-        truncation.progressed(replica(index), Progress(0, 100, 0), 10.0)
-    acceptors, kept = membership.wanted(current, truncation, 0, 10.1)
-    return [each.index for each in acceptors], list(kept)
+        progress.record_report(replica(index), Progress(0, 100, 0), 10.0)
+    acceptors = membership.choose_acceptors(current, 10.1)
+    return [member.index for member in acceptors], list(membership.choose_replicas(current, 0))
 
 
 def test_an_ensemble_does_not_shrink_to_a_replica_that_is_silent() -> None:
-    membership, truncation = ViewPlanner(1, DEFAULTS), Truncation(1, DEFAULTS)
+    membership, progress = planner_of(1)
     membership.size = Size(3, 1)
     for index in range(3):
-        membership.heard(acceptor(index), 10.0)
-    assert membership.wanted(view(), truncation, 0, 10.1)[1] == (0, 1, 2)
-    truncation.progressed(replica(0), Progress(0, 1, 0), 10.0)
-    assert membership.wanted(view(), truncation, 0, 10.1)[1] == (0,)
+        membership.record_answer(acceptor(index), 10.0)
+    assert membership.choose_replicas(view(), 0) == (0, 1, 2)
+    progress.record_report(replica(0), Progress(0, 1, 0), 10.0)
+    assert membership.choose_replicas(view(), 0) == (0,)
 
 
 def test_replicas_change_even_if_the_acceptors_cannot() -> None:
@@ -93,64 +99,63 @@ def test_replicas_change_even_if_the_acceptors_cannot() -> None:
 
 
 def test_an_acceptor_whose_connection_was_closed_does_not_count_as_alive() -> None:
-    membership, truncation = ViewPlanner(0, DEFAULTS), Truncation(0, DEFAULTS)
+    membership, _ = planner_of(0)
     membership.size = Size(4, 3)
     newcomer = acceptor(3)
     membership.set_acceptors((*map(acceptor, range(3)), newcomer))
     for member in (acceptor(0), acceptor(1), newcomer):
-        membership.heard(member, 10.0)
-    assert len(membership.wanted(view(), truncation, 0, 10.1)[0]) == 4
+        membership.record_answer(member, 10.0)
+    assert len(membership.choose_acceptors(view(), 10.1)) == 4
     membership.disconnected(newcomer)
-    assert len(membership.wanted(view(), truncation, 0, 10.1)[0]) == 3
-    membership.heard(newcomer, 10.2)
-    assert len(membership.wanted(view(), truncation, 0, 10.3)[0]) == 4
+    assert len(membership.choose_acceptors(view(), 10.1)) == 3
+    membership.record_answer(newcomer, 10.2)
+    assert len(membership.choose_acceptors(view(), 10.3)) == 4
 
 
 def test_every_resize_is_followed_by_a_new_view() -> None:
     """Even if the view has that size already: stop-signs that were proposed in it before are then void."""
-    membership, truncation = ViewPlanner(0, DEFAULTS), Truncation(0, DEFAULTS)
+    membership, _ = planner_of(0)
     for index in range(3):
-        membership.heard(acceptor(index), 10.0)
+        membership.record_answer(acceptor(index), 10.0)
     current = view(epoch=1, first_slot=20)
-    assert membership.following(current, 40, truncation, 0, 10.1) is None
+    assert membership.plan_next_view(current, 40, 0, 10.1) is None
     membership.resize(SIZE, 30)
-    assert membership.following(current, 40, truncation, 0, 10.1) == view(epoch=2, first_slot=41)
-    assert membership.following(view(epoch=2, first_slot=41), 45, truncation, 0, 10.1) is None
+    assert membership.plan_next_view(current, 40, 0, 10.1) == view(epoch=2, first_slot=41)
+    assert membership.plan_next_view(view(epoch=2, first_slot=41), 45, 0, 10.1) is None
 
 
 # Truncation.
 
 
-def kept_below(truncation: Truncation, learner: Learner) -> int:
-    truncation.decide(view(replicas=2), learner)
+def kept_below(truncation: Truncation, log_bytes: int) -> int:
+    truncation.advance(view(replicas=2), log_bytes)
     return truncation.below
 
 
 def test_the_log_is_kept_for_a_replica_that_is_joining_the_view() -> None:
     """Otherwise its snapshot would be too old each time it arrives."""
-    truncation, learner = Truncation(0, Config(truncate_slots=10)), Learner()
-    truncation.applied_slot = truncation.durable_slot = 500
-    truncation.progressed(replica(1), Progress(0, 500, 500), 10.0)
-    truncation.progressed(replica(2), Progress(0, 0, 0), 10.0)
-    assert kept_below(truncation, learner) == 0
-    learner.log_bytes = DEFAULTS.max_log_bytes // 2 + 1  # Unless the log is nearly full.
-    assert kept_below(truncation, learner) == 500
+    progress = ProgressTracker(0, DEFAULTS)
+    truncation = Truncation(0, progress, Config(truncate_slots=10))
+    progress.applied_slot = progress.durable_slot = 500
+    progress.record_report(replica(1), Progress(0, 500, 500), 10.0)
+    progress.record_report(replica(2), Progress(0, 0, 0), 10.0)
+    assert kept_below(truncation, log_bytes=0) == 0
+    assert kept_below(truncation, DEFAULTS.max_log_bytes // 2 + 1) == 500, "unless the log is nearly full"
 
 
 def test_a_nearly_full_log_is_truncated_even_by_a_few_slots() -> None:
     """A full log accepts no slots, so it would never reach the size that is worth a truncation."""
-    truncation, learner = Truncation(0, Config(max_log_bytes=4000)), Learner()
-    truncation.applied_slot = truncation.durable_slot = 5
-    truncation.progressed(replica(1), Progress(0, 5, 5), 10.0)
-    learner.log_bytes = 999
-    assert kept_below(truncation, learner) == 0
-    learner.log_bytes = 1000
-    assert kept_below(truncation, learner) == 5
+    progress = ProgressTracker(0, DEFAULTS)
+    truncation = Truncation(0, progress, Config(max_log_bytes=4000))
+    progress.applied_slot = progress.durable_slot = 5
+    progress.record_report(replica(1), Progress(0, 5, 5), 10.0)
+    assert kept_below(truncation, log_bytes=999) == 0
+    assert kept_below(truncation, log_bytes=1000) == 5
 
 
 def test_progress_of_another_incarnation_is_ignored() -> None:
     one = follower(0)
     one.receive(replica(1, incarnation=1), Progress(0, 100, 0), 1.0)
-    assert one.truncation.progress == {}
+    assert one.progress.reports == {}
     one.receive(replica(1), Progress(0, 100, 0), 1.0)
-    assert one.truncation.progress_of(1) == Progress(0, 100, 0)
+    assert one.progress.report_of(1) == Progress(0, 100, 0)

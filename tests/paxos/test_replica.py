@@ -68,7 +68,7 @@ def pinged(one: Replica) -> list[Member]:
 
 
 def decide(one: Replica, value: bytes, now_s: float = 0.0) -> int:
-    slot = one.propose(value, now_s)
+    slot = one.leader.propose(value, now_s)
     for index in (0, 1):
         one.receive(acceptor(index), acceptance(one.leader.ballot, slot), now_s)
     return slot
@@ -145,7 +145,7 @@ def test_the_replica_after_a_lost_leader_runs_first_unless_it_lags(index: int, i
         one.disconnected(other, 5.0)
     assert one.election.leader == replica(1)
     assert one.election.deadline_s >= 5.0 + CONFIG.election_timeout_s
-    one.is_lagging = is_lagging
+    one.progress.is_lagging = is_lagging
     one.disconnected(replica(1), 6.0)
     assert 6 + 0.1 * place <= one.election.deadline_s <= 6 + 0.2 * place
 
@@ -175,7 +175,7 @@ def test_a_follower_follows_the_sender_of_the_highest_ballot_that_it_has_heard()
 )
 def test_a_leader_that_is_preempted_steps_down(message: P1b | P2b) -> None:
     one = leader()
-    one.propose(b"v", 0.0)
+    one.leader.propose(b"v", 0.0)
     one.receive(acceptor(2), message, 0.0)
     assert not one.is_leader
     assert one.leader.slots_in_flight == 0
@@ -320,7 +320,7 @@ def test_a_follower_that_misses_a_decision_asks_for_it() -> None:
 
 def test_answers_of_another_epoch_are_ignored() -> None:
     one = leader()
-    slot = one.propose(b"v", 0.0)
+    slot = one.leader.propose(b"v", 0.0)
     number = one.leader.ballot
     for index in range(3):
         one.receive(acceptor(index), P2b(1, number, number, slot), 0.0)
@@ -336,13 +336,13 @@ def test_a_read_is_confirmed_by_a_majority_that_still_promises_this_ballot() -> 
     one = leader()
     nonce = one.confirm(0.0)
     one.receive(acceptor(0), Pong(0, one.leader.ballot, nonce, 0), 0.0)
-    assert one.confirmed_nonce < nonce
+    assert one.quorum_check.confirmed_nonce < nonce
     one.receive(acceptor(0), Pong(0, one.leader.ballot, nonce, 0), 0.0)
     one.receive(acceptor(1, incarnation=1), Pong(0, one.leader.ballot, nonce, 0), 0.0)
     one.receive(acceptor(1), Pong(0, BOTTOM, nonce, 0), 0.0)
-    assert one.confirmed_nonce < nonce
+    assert one.quorum_check.confirmed_nonce < nonce
     one.receive(acceptor(2), Pong(0, one.leader.ballot, nonce, 0), 0.0)
-    assert one.confirmed_nonce == nonce
+    assert one.quorum_check.confirmed_nonce == nonce
 
 
 def test_a_round_that_began_before_the_read_does_not_confirm_it() -> None:
@@ -351,7 +351,7 @@ def test_a_round_that_began_before_the_read_does_not_confirm_it() -> None:
     nonce = one.confirm(0.0)
     for index in range(3):
         one.receive(acceptor(index), Pong(0, one.leader.ballot, before, 0), 0.0)
-    assert one.confirmed_nonce < before < nonce
+    assert one.quorum_check.confirmed_nonce < before < nonce
 
 
 def test_reads_ask_only_the_quickest_majority_until_an_answer_is_late() -> None:
@@ -377,7 +377,7 @@ def test_a_pong_with_a_higher_promise_ends_the_leadership() -> None:
     assert not one.is_leader
     for index in (1, 2):
         one.receive(acceptor(index), Pong(0, one.leader.ballot, nonce, 0), 0.0)
-    assert one.confirmed_nonce < nonce
+    assert one.quorum_check.confirmed_nonce < nonce
 
 
 def test_nonces_are_not_reused_in_the_next_leadership() -> None:
@@ -391,7 +391,7 @@ def test_nonces_are_not_reused_in_the_next_leadership() -> None:
         one.receive(acceptor(index), promise(one.leader.ballot), 5.1)
     assert one.is_leader
     assert one.confirm(5.0) > first
-    assert one.confirmed_nonce < first
+    assert one.quorum_check.confirmed_nonce < first
 
 
 def test_the_read_barrier_covers_adopted_and_decided_slots() -> None:
@@ -401,7 +401,7 @@ def test_the_read_barrier_covers_adopted_and_decided_slots() -> None:
     one.receive(acceptor(0), promise(number, (old, 0, b"a"), (old, 4, b"e")), 0.0)
     one.receive(acceptor(1), promise(number), 0.0)
     assert one.read_barrier == 5
-    assert one.propose(b"mine", 0.0) == 5
+    assert one.leader.propose(b"mine", 0.0) == 5
     for slot in range(6):
         for index in (0, 1):
             one.receive(acceptor(index), acceptance(number, slot), 0.0)
@@ -427,7 +427,7 @@ def test_p2a_is_never_sent_with_two_values_in_one_ballot() -> None:
     one = leader()
     given: dict[tuple[Ballot, int], bytes] = {}
     for number in range(20):
-        one.propose(b"%d" % number, number / 100)
+        one.leader.propose(b"%d" % number, number / 100)
         one.tick(number / 20)
         one.connected(acceptor(2), number / 20)
         for _, message in sent(one.outputs):
@@ -452,7 +452,7 @@ def test_a_leader_says_that_it_is_far_after_three_slow_rounds_in_a_row() -> None
 @pytest.mark.parametrize(("is_far", "slow_link"), [(False, ""), (True, ""), (False, "slow")])
 def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far: bool, slow_link: str) -> None:
     one, heartbeat, n_rounds = follower(), Heartbeat(0, ballot(1, 1), 0, 0, is_far=is_far), 0
-    one.slow_link, one.asked_pace = slow_link, 0.5
+    one.slow_link, one.progress.asked_pace = slow_link, 0.5
     for beat in range(72):
         for _ in range(2):
             one.receive(replica(1), heartbeat, beat / 8)
@@ -461,7 +461,10 @@ def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far
                 n_rounds += to == acceptor(0)
                 one.receive(to, Pong(0, ballot(1, 1), each.nonce, 0), beat / 8 + (to.index + 1) / 64 + beat / 4096)
     assert n_rounds == (24 if is_far or slow_link else 0)
-    for one.is_lagging, majority_s in ((True, math.inf), (False, 2 / 64 + 54 / 4096 if n_rounds else math.inf)):
+    for one.progress.is_lagging, majority_s in (
+        (True, math.inf),
+        (False, 2 / 64 + 54 / 4096 if n_rounds else math.inf),
+    ):
         one.receive(replica(1), heartbeat, 9.0)
         assert sent(one.outputs)[0] == (replica(1), Progress(0, 0, 0, majority_s=majority_s, pace=0.5, keeps_up=True))
 
@@ -469,11 +472,11 @@ def test_a_follower_measures_its_link_only_if_that_or_the_leaders_is_slow(is_far
 @pytest.mark.parametrize(("applied_slot", "keeps_up"), [(6, False), (7, True)])
 def test_a_follower_says_whether_it_has_come_as_far_as_the_leader_lately(applied_slot: int, keeps_up: bool) -> None:
     one, other = leader(), follower(1)
-    for one.truncation.applied_slot in range(5, 10):
+    for one.progress.applied_slot in range(5, 10):
         one.tick(one.due_at_s)
     *_, heartbeat = (each for _, each in sent(one.outputs) if isinstance(each, Heartbeat))
     assert (heartbeat.applied_slot, heartbeat.recent_slot) == (9, 7)
-    other.truncation.applied_slot, other.is_slow = applied_slot, not keeps_up
+    other.progress.applied_slot, other.progress.is_slow = applied_slot, not keeps_up
     other.receive(one.me, heartbeat, 1.0)
     assert sent(other.outputs) == [(one.me, Progress(0, applied_slot, 0, keeps_up=keeps_up, is_slow=not keeps_up))]
 
@@ -494,13 +497,13 @@ def test_a_replica_has_caught_up_by_its_slot_or_by_its_recent_word(
 ) -> None:
     one = leader()
     one.set_members(view().acceptors, (replica(1), replica(102)))
-    one.truncation.applied_slot = 9
+    one.progress.applied_slot = 9
     for beat in range(4):
         one.tick(one.due_at_s)
         for peer in one.peers if beat == 3 - unanswered else ():
             one.receive(peer, progress, 0.0)
     assert one.lagging == ((2,) if has_caught_up else (1, 2))
-    assert one.membership._replica_for(2, one.view, one.truncation) == (102 if is_good_successor else 2)
+    assert one.membership._replica_for(2, one.view) == (102 if is_good_successor else 2)
 
 
 def test_only_a_leader_keeps_the_slowest_pace_that_is_asked_for() -> None:

@@ -93,8 +93,8 @@ def test_the_last_leader_runs_phase_1_of_the_next_epoch_at_once() -> None:
 def test_decisions_above_a_stop_sign_are_void() -> None:
     """Rule P6: a leader that never saw the stop-sign decides above it, and a later leader finds it below."""
     one = leading()
-    one.propose(b"lost", 0.0)
-    accept(one, one.propose(b"void", 0.0))
+    one.leader.propose(b"lost", 0.0)
+    accept(one, one.leader.propose(b"void", 0.0))
     assert one.learner.value_of(1) == b"void"
     one.receive(replica(1), Decisions(1, 0, (stop_sign(SECOND),), 0), 1.0)
     assert one.view == SECOND
@@ -115,7 +115,7 @@ def test_final_values_replace_those_decided_beyond_a_gap(stop_first: bool) -> No
         assert learner.learn(1, b"executed", is_final=True) == []
         assert learner.learn(1, b"void", is_final=False) == []
         assert learner.learn(0, stop_sign(SECOND), is_final=True) == [Decided(0, stop_sign(SECOND))]
-        assert learner.ready() == [Decided(1, b"executed")]
+        assert learner.take_ready() == [Decided(1, b"executed")]
 
 
 def test_a_stop_sign_with_a_wrong_epoch_stops_the_replica() -> None:
@@ -224,7 +224,7 @@ def test_requests_for_truncated_slots_are_answered_with_behind() -> None:
     one = follower()
     for slot in range(4):
         one.receive(replica(1), Decisions(0, slot, (b"v",), 0), 0.0)
-    one.truncation.applied_slot = 4
+    one.progress.applied_slot = 4
     one.receive(replica(1), Heartbeat(0, ballot(1, 1), 4, 3), 0.0)
     one.tick(0.0)
     assert one.learner.first_slot == 3
@@ -242,9 +242,9 @@ def test_requests_for_truncated_slots_are_answered_with_behind() -> None:
 def test_the_log_is_kept_until_every_replica_of_the_view_has_executed_it() -> None:
     one = leading()
     for _ in range(one._config.truncate_slots + 1):
-        accept(one, one.propose(b"v", 0.0))
-    one.truncation.applied_slot = one.learner.next_slot
-    reached = one.truncation.durable_slot = one.learner.next_slot
+        accept(one, one.leader.propose(b"v", 0.0))
+    one.progress.applied_slot = one.learner.next_slot
+    reached = one.progress.durable_slot = one.learner.next_slot
     now_s = 1.0
     for told, below in (((1, reached),), 0), (((1, reached), (2, 7)), 0), (((1, reached), (2, reached)), reached):
         for index, slot in told:
@@ -273,7 +273,7 @@ def test_a_replica_starts_no_election_before_its_snapshot_is_restored() -> None:
     assert one.install(view(), 50, 0.0)
     one.tick(0.0)
     assert not any(isinstance(m, Ping) for _, m in sent(one.outputs))
-    one.truncation.applied_slot = 50
+    one.progress.applied_slot = 50
     one.tick(0.02)
     assert any(isinstance(m, Ping) for _, m in sent(one.outputs))
 

@@ -87,7 +87,7 @@ def test_a_follower_lags_until_it_has_executed_what_the_leader_had_a_moment_ago(
     cluster.run(0.5)
     assert leader.lagging == (2,)
     cluster.run(1.0)
-    assert cluster.nodes[2].service.replica.is_lagging
+    assert cluster.nodes[2].service.replica.progress.is_lagging
     cluster.nodes[2].is_stuck = False
     cluster.run(0.2)
     assert not leader.lagging
@@ -124,7 +124,7 @@ class FarLeader:
         for _ in range(int(8 * seconds)):
             self.now_s += 1 / 8
             was_pausing = one.is_pausing
-            one.majority_times.add(own_s, self.now_s)
+            one.quorum_check.times.add(own_s, self.now_s)
             self.link.tick(self.now_s)
             happened = [to.index for to, each in pieces.sent(one.outputs) if type(each) is TakeOver]
             events += [(self.now_s, each) for each in happened + [one.is_pausing] * (one.is_pausing != was_pausing)]
@@ -157,7 +157,7 @@ def test_a_far_leader_stays_unless_a_sound_replica_is_much_nearer(reported: dict
 def test_a_pause_ends_if_the_leader_cannot_hand_over_or_need_not(obstacle: str) -> None:
     far = FarLeader()
     if obstacle == "a slot in flight":
-        far.replica.propose(b"", 0.0)
+        far.replica.leader.propose(b"", 0.0)
     far.replica.truncation.below = obstacle == "a follower that is behind"
     assert far.run(6) == [(6, True)]
     assert not far.replica.may_confirm

@@ -39,7 +39,7 @@ def test_a_fault_is_proposed_once_after_its_wait(
     one, found = leader(), replace(FAULT, **fault)
     for fields in ({}, {}, later):
         decide(one, encode_message(Batch(0, 0, (), **fields)))
-    one.leader.adopted_below, one.truncation.applied_slot = adopted_below, 1
+    one.leader.adopted_below, one.progress.applied_slot = adopted_below, 1
     state = StateReplacement(one, CONFIG)
     state.tick(0.125)  # It has led for nearly an election timeout.
     state.fault_records.stopped_at(found, 1.0)
@@ -52,7 +52,7 @@ def test_a_leader_with_a_fault_steps_down_only_for_a_sound_replica_that_has_pass
     state = StateReplacement(one, CONFIG)
     state.fault_records.stopped_at(FAULT, 0.0)
     for index, applied_slot, is_wrong in ((1, 1, False), (1, 2, True), (101, 2, False), (1, 2, False)):
-        one.truncation.progressed(replica(index), Progress(0, applied_slot, 0, is_wrong), 0.0)
+        one.progress.record_report(replica(index), Progress(0, applied_slot, 0, is_wrong), 0.0)
         state.tick(0.0)
         leads.append(one.is_leader)
     assert leads == [True, True, True, False]
@@ -63,13 +63,13 @@ def test_a_leaders_own_differences_are_due_together_once_it_has_executed_all_slo
     one = leader()
     for _ in range(3):
         decide(one, encode_message(Batch(0, 0, ())))
-    one.leader.adopted_below, one.truncation.applied_slot = 3, 2
+    one.leader.adopted_below, one.progress.applied_slot = 3, 2
     state = StateReplacement(one, CONFIG)
     state.tick(0.0)
     states = tuple(replace(FAULT, objects=(each,), kind=FaultKind.STATE) for each in (1, 2, 3))
     replies = tuple(replace(each, kind=FaultKind.REPLY) for each in states[:2] * contradicts)
     state.fault_records.stopped_at(None, 0.0, states + replies)
-    assert (one.truncation.stopped_slot, state.fault_records.take_due(9.0)) == (1, ())
-    one.truncation.applied_slot = 3
+    assert (one.progress.stopped_slot, state.fault_records.take_due(9.0)) == (1, ())
+    one.progress.applied_slot = 3
     assert state.fault_records.take_due(9.0) == (tuple(replace(each, **KEPT) for each in replies) or states)
     assert state.fault_records.take_due(9.0) == ()

@@ -173,7 +173,7 @@ def follower(applied_slot: int = 10, first_slot: int = 0) -> Replica:
     one = Replica(
         replica(0), view(epoch=1, first_slot=first_slot), SCHEDULED, noop=NOOP, rng=random.Random(0), now_s=0.0
     )
-    one.truncation.applied_slot = applied_slot
+    one.progress.applied_slot = applied_slot
     return one
 
 
@@ -184,7 +184,7 @@ def is_due(**given: int) -> bool:
     one.view, one.leader.is_leading = replace(one.view, is_last="ends" in given), "absent" in given
     one.learner.jump(given.get("log_from", 0))
     for index in range(1, 3 - given.get("absent", 0)):
-        one.truncation.progressed(replica(index), Progress(1, 10, 0), 0.0)
+        one.progress.record_report(replica(index), Progress(1, 10, 0), 0.0)
     schedule.record_durable(5, given.get("last_bytes", 1))
     schedule.record_growth(given.get("slots", 0), given.get("log_bytes", 0))
     schedule.add_age(given.get("age_s", 0))
@@ -226,7 +226,7 @@ def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
     one = follower(applied_slot=20)
     for slot in range(20):
         one.learner.learn(slot, bytes(400), is_final=True)
-    one.learner.ready()
+    one.learner.take_ready()
     schedule.record_growth(20, 8000)
     assert schedule.begin_write(2, one.learner)
     schedule.finish_write(2, 100_000)
@@ -237,7 +237,7 @@ def test_the_snapshots_of_a_slowly_changing_state_take_less_than_100_mb_a_day() 
     schedule, count = SnapshotSchedule(Config(storage="/data")), 0
     one = follower()
     for second in range(1, 86400):
-        one.truncation.applied_slot = 2 * second
+        one.progress.applied_slot = 2 * second
         schedule.record_growth(2, 200)
         schedule.add_age(1.0)
         if schedule.is_due(one) and schedule.begin_write(2 * second, EMPTY):
@@ -303,8 +303,8 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
     state.offer_snapshot(Snapshot(0, ChunkedBytes([bytes(MB)] * state_mb)), 0.0)
     for slot in range(100):
         one.learner.learn(slot, NOOP, is_final=True)
-        one.truncation.applied_slot = int(speed * slot)
-        state.lag.heard(slot, slot * CONFIG.heartbeat_interval_s)
+        one.progress.applied_slot = int(speed * slot)
+        state.lag.record_heartbeat(slot, slot * CONFIG.heartbeat_interval_s)
     state.tick(10.0)
     assert sent(one.outputs) == [(ONE, SnapshotPull(state.lag.skip_above or 0, -1, 0))] * asks
     state.go_on_from(encode_header(SnapshotHeader("here", 97, gaps=gaps)), 10.0)
@@ -361,7 +361,7 @@ def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
     assert (one.tick(0.0), one.state.install, one.state.wants_trial) == ([], None, True)
     one.suffer(troubles)
     assert one.tick(9.0) == [(asked, SnapshotPull(above, -1, 0))]
-    assert one.state.has_work == one.replica.truncation.is_wrong == (troubles == "out of step")
+    assert one.state.has_work == one.replica.progress.is_wrong == (troubles == "out of step")
     one.state.receive(asked, SnapshotChunk(above + 1, 1, 0, len(data), data), 9.0)
     assert one.state.install == ChunkedBytes.of(data)
     assert [each.slot for each in one.replica.outputs.decisions] == list(range(above + 1, 20))
@@ -373,7 +373,10 @@ def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
 @pytest.mark.parametrize("trouble", ["lags", "stopped"])
 def test_a_follower_offers_only_a_state_that_it_will_soon_have_and_says_if_it_cannot_pickle_it(trouble: str) -> None:
     one, fault = Following(), FaultRecord((1,), "__getstate__", "raised")
-    one.replica.is_lagging, one.replica.truncation.applied_slot = trouble == "lags", 14 if trouble == "lags" else 0
+    one.replica.progress.is_lagging, one.replica.progress.applied_slot = (
+        trouble == "lags",
+        14 if trouble == "lags" else 0,
+    )
     one.suffer(trouble)
     for above in (14, 13):
         one.state.receive(OTHER, SnapshotPull(above, -1, 0), 0.0)

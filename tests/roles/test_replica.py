@@ -116,7 +116,7 @@ async def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: s
     role = replica()
     core = role._core.replica
     core.tick(core.election.deadline_s)
-    pong = Pong(0, BOTTOM, core._quorum_check.round.nonce, 0)
+    pong = Pong(0, BOTTOM, core.quorum_check.round.nonce, 0)
 
     def answer_pings() -> None:
         for acceptor in ACCEPTORS:

@@ -35,7 +35,7 @@ def leader(now_s: float) -> Any:
     role = replica()
     service, core = role._core, role._core.replica
     core.tick(now_s + Config().election_timeout_s * 2)
-    core.election.scout_at_s, nonce = now_s, core._quorum_check.round.nonce
+    core.election.scout_at_s, nonce = now_s, core.quorum_check.round.nonce
     for acceptor in ACCEPTORS[:2]:
         service.receive_peer(acceptor, Pong(0, BOTTOM, nonce, 0), now_s)
     for acceptor in ACCEPTORS:

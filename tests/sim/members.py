@@ -306,7 +306,7 @@ class WatchedReplica(Replica):
         return is_installed
 
     def again_from(self, slot: int) -> bool:
-        reaches_back = super().again_from(slot)
+        reaches_back = super().redeliver_from(slot)
         if reaches_back:
             self._watch.order.next_slots[self.me] = slot
             self._watch.counts["snapshots within the log"] += 1
@@ -520,7 +520,7 @@ class Life:
     @property
     def durable_slot(self) -> int:
         """Every slot below this one has its effects on its disk."""
-        return self.replica.truncation.durable_slot
+        return self.replica.progress.durable_slot
 
     async def _begin(self, make: Callable[[], Any], config: Config) -> None:
         while self.role is None:

@@ -22,13 +22,16 @@ import msgspec
 from concoord_ray.disk.journal import Journal
 from concoord_ray.disk.journal_tail import Tail
 from concoord_ray.disk.log_files import LogFiles
-from concoord_ray.paxos import log
+from concoord_ray.paxos import truncation
 from concoord_ray.paxos.acceptor import Acceptor
+from concoord_ray.paxos.epoch_sync import EpochSync
 from concoord_ray.paxos.leader import Leader
-from concoord_ray.paxos.log import NEVER, Learner, Truncation
+from concoord_ray.paxos.log import NEVER, Learner
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promised, PValue, View
-from concoord_ray.paxos.replica import EpochSync, Replica
+from concoord_ray.paxos.progress import ProgressTracker
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.paxos.truncation import Truncation
 from concoord_ray.replication import snapshot_schedule
 from concoord_ray.replication.leadership_transfer import Stall
 from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
@@ -219,8 +222,8 @@ def _leads_on(original: Any, self: Replica, *more: Any) -> None:
 @mutant(Replica, "confirm", Kind.FULL, "Linearizable", seeds=400)
 def _reads_unconfirmed(original: Any, self: Replica, now_s: float) -> int:
     """A read is served without a confirmation round."""
-    self.confirmed_nonce = original(self, now_s)
-    return self.confirmed_nonce
+    self.quorum_check.confirmed_nonce = original(self, now_s)
+    return self.quorum_check.confirmed_nonce
 
 
 @mutant(Replica, "read_barrier", Kind.FULL, "Linearizable", seeds=100)
@@ -255,7 +258,7 @@ def _counts_the_truncated(original: Any, *arguments: Any) -> Any:
 @mutant(Truncation, "_safe_below", Kind.PROTOCOL, "TruncatedIsApplied", seeds=20, weekly=False)
 def _truncates_early(self: Truncation, view: Any, log_bytes: Any) -> Any:
     """The log is truncated when only the leader has executed it."""
-    return self.applied_slot
+    return self._progress.applied_slot
 
 
 @mutant(Truncation, "_safe_below", Kind.PROTOCOL, "Liveness", seeds=100)
@@ -272,13 +275,13 @@ def _joins_any(self: Acceptor, view: View) -> bool:
     return True
 
 
-@mutant(ViewPlanner, "wanted", Kind.PROTOCOL, "Liveness", seeds=20)
+@mutant(ViewPlanner, "choose_acceptors", Kind.PROTOCOL, "Liveness", seeds=20)
 def _no_change(self: ViewPlanner, view: View, *_: Any) -> Any:
     """Dead acceptors are never replaced."""
-    return view.acceptors, view.replicas
+    return view.acceptors
 
 
-@mutant(Replica, "_leader_of", Kind.PROTOCOL, _SAFETY, seeds=200)
+@mutant(Replica, "_make_leader", Kind.PROTOCOL, _SAFETY, seeds=200)
 def _keeps_quorum(original: Any, self: Replica, view: View) -> Leader:
     """A larger view keeps the majority of the first."""
     first = getattr(self, "first_view", view)
@@ -296,20 +299,20 @@ def _enters_when_proposed(original: Any, self: Replica, now_s: float) -> None:
     stop_slot = self.leader.stop_slot
     commander = None if stop_slot is None else self.leader._commanders.get(stop_slot)
     if commander is not None and stop_slot is not None:
-        self._hand_on(self.learner.learn(stop_slot, commander.value, is_final=True), now_s)
+        self._deliver(self.learner.learn(stop_slot, commander.value, is_final=True), now_s)
 
 
 @mutant(
-    Truncation,
+    ProgressTracker,
     "is_away",
     Kind.PROTOCOL,
     "OnlySilentReplicasAreRemoved",
     seeds=200,
-    also=(EpochSync, "_awaits_word", lambda self, view: False),
+    also=(EpochSync, "_awaits_report", lambda self, view: False),
 )
-def _is_unheard(self: Truncation, index: int) -> bool:
+def _is_unheard(self: ProgressTracker, index: int) -> bool:
     """A new leader removes replicas that it has not heard from yet."""
-    return self.progress_of(index) is None
+    return self.report_of(index) is None
 
 
 @mutant(Acceptor, "join", Kind.PROTOCOL, f"{_SAFETY} AnswersAreDurable", seeds=2000)
@@ -332,10 +335,10 @@ def _keeps_one_segment(original: Any, self: LogFiles, segment: Any) -> None:
 @mutant(Truncation, "durable_below", Kind.PROTOCOL, "StateIsOnDisk", seeds=20)
 def _ignores_the_disks(self: Truncation, view: Any) -> Any:
     """The log is truncated before any snapshot is on disk."""
-    return self.applied_slot
+    return self._progress.applied_slot
 
 
-@mutant(log, "COPIES", Kind.PROTOCOL, "StateIsOnDisk", seeds=100, weekly=False)
+@mutant(truncation, "COPIES", Kind.PROTOCOL, "StateIsOnDisk", seeds=100, weekly=False)
 def _one_copy() -> int:
     """The log is truncated when only one disk has a snapshot."""
     return 1

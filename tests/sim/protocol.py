@@ -214,7 +214,7 @@ class SimulatedReplica:
         """Send what the core asks for, and count decided slots as executed at once."""
         outputs = self.replica.outputs.take()
         self._schedule.record_growth(len(outputs.decisions), sum(len(decided.value) for decided in outputs.decisions))
-        self.replica.truncation.durable_slot = self._schedule.durable_slot
+        self.replica.progress.durable_slot = self._schedule.durable_slot
         for send in outputs.send:
             self._removals.sent(send, self.replica.membership, self._watch)
             self._watch.replica_sends(self.me, send)
@@ -230,7 +230,7 @@ class SimulatedReplica:
             self._watch.counts["elections"] += self._was_leader
             what = f"leads with {self.replica.leader.ballot}" if self._was_leader else "leads no more"
             self._network.trace.log(str(self.me), what)
-        slot = self.replica.truncation.applied_slot = self.replica.learner.next_slot
+        slot = self.replica.progress.applied_slot = self.replica.learner.next_slot
         if self._schedule.is_due(self.replica):
             self._save(Saved(slot, self.replica.view, b"as if a snapshot"), self._disk)
 
@@ -244,7 +244,7 @@ class SimulatedReplica:
         self._watch.counts["restarts from disk"] += 1
         if self.replica.install(saved.view, saved.slot, self.host.clock.now()):
             self._watch.installed(self.me, saved.slot)
-            self.replica.truncation.applied_slot = saved.slot
+            self.replica.progress.applied_slot = saved.slot
 
     def _save(self, saved: Saved, disk: SnapshotDisk) -> None:
         """Write a snapshot, unless the disk has as much."""
@@ -285,7 +285,7 @@ class SimulatedReplica:
             is_large = self._large_probability and self._rng.random() < self._large_probability
             size = self._rng.randrange(*(LARGE_BYTES if is_large else SMALL_BYTES))
             value = f"{self.me}/{self._values}".encode().ljust(size, b".")
-            self.replica.propose(value, self.host.clock.now())
+            self.replica.leader.propose(value, self.host.clock.now())
             self._take_outputs()
 
 

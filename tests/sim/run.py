@@ -185,7 +185,7 @@ def _await_disks(cluster: FullStack, scenario: Scenario) -> None:
     """Check that the disk of each replica of the view soon restores all that the replica has executed by now."""
     invariant, decided = AnyDiskRestoresAPrefix(), cluster.watch.slots.decided
     lives = [life for life in cluster.replicas.values() if life.has_begun and life.replica.view.has(life.me)]
-    behind = {life.role._snapshot_store.directory: life.replica.truncation.applied_slot for life in lives}
+    behind = {life.role._snapshot_store.directory: life.replica.progress.applied_slot for life in lives}
     for _ in range(round(scenario.patience_s / _SLICE_S)):
         behind = {path: slot for path, slot in behind.items() if invariant.check(path, decided) < slot}
         if not behind:

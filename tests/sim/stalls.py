@@ -34,7 +34,7 @@ class StuckLeaderHandsOver:
             self._slot = replica.learner.next_slot
         is_overtaken = self._slot is not None and any(
             each.applied_slot > self._slot and each.epoch == replica.view.epoch and not each.is_wrong
-            for peer, each in replica.truncation.progress.items()
+            for peer, each in replica.progress.reports.items()
             if peer.index in replica.view.replicas
         )
         could_hand_over = life.host.state is HostState.UP and replica.leader.may_propose and is_overtaken

@@ -100,7 +100,7 @@ def test_a_read_asks_an_acceptor_again_that_answered_before_its_promise() -> Non
     asked = [to.index for to, message in sent(one.outputs) if isinstance(message, Ping) and message.nonce == nonce]
     assert asked == [1, 2]
     one.receive(acceptor(2), Pong(0, one.leader.ballot, nonce, 0), 0.5)
-    assert one.confirmed_nonce == nonce
+    assert one.quorum_check.confirmed_nonce == nonce
 
 
 def test_a_timeout_after_the_grant_does_not_release_the_lock(client: Client, other: Client) -> None:

@@ -16,7 +16,7 @@ from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.calls import unpack
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.config import Config
-from concoord_ray.paxos import election
+from concoord_ray.paxos import majority_times
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Reply
@@ -288,7 +288,7 @@ def test_skipping_ahead_and_making_way_at_every_chance_keep_all_invariants(
     """The storms are too short for either with the real thresholds."""
     for module, values in (
         (catching_up, {"_HEARTBEATS": 1, "_SKIP_ELECTIONS": 0.3}),
-        (election, {"_SAMPLES": 2, "_SAMPLE_S": 0.05, "NEAR_S": 0.0}),
+        (majority_times, {"_SAMPLES": 2, "_SAMPLE_S": 0.05, "NEAR_S": 0.0}),
         (leadership_transfer, {"NEAR_S": 0.0, "_MUCH": 1, "_GRACE": 0.1}),
     ):
         for name, value in values.items():

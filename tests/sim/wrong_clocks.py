@@ -58,7 +58,7 @@ class WrongClocksStack(ArchivedStack):
         return shown_s
 
     def _note_moment(self) -> None:
-        applied = (each.replica.truncation.applied_slot for each in self.leaders)
+        applied = (each.replica.progress.applied_slot for each in self.leaders)
         self._moments.append((self._right_now_ns(), max(applied, default=0)))
         if self.scheduler.now_s < self.scenario.faults.storm_s:
             self.scheduler.after(_MOMENT_INTERVAL_S, self._note_moment)

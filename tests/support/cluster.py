@@ -77,7 +77,7 @@ class Node:
         else:
             state.offer_snapshot(Snapshot(executor.next_slot, snapshot), now_s)
             self._schedule.record_durable(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
-            self.service.replica.truncation.durable_slot = executor.next_slot
+            self.service.replica.progress.durable_slot = executor.next_slot
 
 
 class Client:
