@@ -14,7 +14,7 @@ from concoord_ray.protocol.commands import Outcome, Refusal, encode_message
 from concoord_ray.protocol.executor_results import too_large
 from concoord_ray.replication.backlog import Backlog, size_of
 from concoord_ray.replication.reads import Reads
-from concoord_ray.replication.reply_routes import CallId, Outbox, ReplyRoutes
+from concoord_ray.replication.reply_routes import CallId, ClientOutbox, ReplyRoutes
 
 #: The status shows the size of a call or a result that came near the limit for this long.
 _LARGEST_KEPT_S = 900.0
@@ -71,7 +71,7 @@ class Admission:
         backlog: Backlog,
         reads: Reads,
         routes: ReplyRoutes,
-        outbox: Outbox,
+        outbox: ClientOutbox,
         size_limit: SizeLimit,
     ) -> None:
         self._max_log_bytes = config.max_log_bytes

@@ -9,7 +9,7 @@ from concoord_ray.paxos.messages import Member
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import HandingOver, HeldUp, KeepAlive, Leading, NotLeader
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
-from concoord_ray.replication.reply_routes import Outbox
+from concoord_ray.replication.reply_routes import ClientOutbox
 
 
 class LeaderNews(msgspec.Struct, frozen=True, gc=False):
@@ -36,7 +36,7 @@ class LeaderNews(msgspec.Struct, frozen=True, gc=False):
 class Announcer:
     """Sends one replica's clients the messages ``Leading``, ``NotLeader``, ``HeldUp`` and ``HandingOver``."""
 
-    def __init__(self, replica: Replica, outbox: Outbox, config: Config, now_s: float) -> None:
+    def __init__(self, replica: Replica, outbox: ClientOutbox, config: Config, now_s: float) -> None:
         #: The leadership that the clients were last told of.
         self.leadership = LeaderNews()
         #: When this run was last known to be on its way to releasing the archive, or None. The role sets it.

@@ -10,7 +10,7 @@ from concoord_ray.protocol.client_messages import ShowOutput
 from concoord_ray.protocol.commands import NO_SESSION
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.printed_text import LooseOutput
-from concoord_ray.replication.reply_routes import Outbox
+from concoord_ray.replication.reply_routes import ClientOutbox
 
 #: At most this much output waits for clients that cannot be reached yet.
 _HELD_BYTES = 4 << 20
@@ -19,7 +19,7 @@ _HELD_BYTES = 4 << 20
 class OutputRelay:
     """Sends loose output to the client of its session, or else leaves it to the leader's own console."""
 
-    def __init__(self, replica: Replica, outbox: Outbox) -> None:
+    def __init__(self, replica: Replica, outbox: ClientOutbox) -> None:
         #: Output that no client will show. The role takes it.
         self.for_console: deque[bytes] = deque()
         self._replica = replica

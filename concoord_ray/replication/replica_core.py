@@ -43,7 +43,7 @@ from concoord_ray.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.replication.leases import CALLER_LIMITS, Leases
 from concoord_ray.replication.printed_text_forwarding import OutputRelay
 from concoord_ray.replication.reads import Reads
-from concoord_ray.replication.reply_routes import Outbox, ReplyRoutes
+from concoord_ray.replication.reply_routes import ClientOutbox, ReplyRoutes
 from concoord_ray.replication.state_replacement import StateMessage, StateReplacement
 
 #: A leader confirms leases only if a majority of the acceptors has answered within this many heartbeat intervals.
@@ -84,7 +84,7 @@ class ReplicaCore:
         self._slow_link = SlowLink(replica)
 
         # These know the clients.
-        self.outbox = Outbox()
+        self.outbox = ClientOutbox()
         self.leases = Leases(now_s)
         self.announcer = Announcer(replica, self.outbox, config, now_s)
         self.output = OutputRelay(replica, self.outbox)

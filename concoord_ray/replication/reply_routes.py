@@ -19,7 +19,7 @@ ToClient = tuple[Member, ServiceMessage]
 _ROUTES_PER_DISCONNECT = 100
 
 
-class Outbox:
+class ClientOutbox:
     """The connected clients of one replica, and the messages for them that its role has yet to send."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Outbox:
 class ReplyRoutes:
     """The clients that wait for the reply to each call that this leader has accepted."""
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: ClientOutbox) -> None:
         #: The route of each unanswered call. It is added when the call is admitted, and removed with the reply.
         self.by_call: dict[CallId, list[Member]] = {}
         #: Disconnected clients that routes still name. They are removed in bulk, since that means reading every route.
