@@ -31,9 +31,9 @@ from msgspec.structs import replace
 
 from concoord_ray.cluster.layout import Layout, PendingResize
 from concoord_ray.config import Config
+from concoord_ray.paxos.log import COPIES
 from concoord_ray.paxos.membership import Size, is_reached
 from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, ordinal_of
-from concoord_ray.paxos.truncation import COPIES
 from concoord_ray.roles.member_directory import Directory, MemberReport
 
 _MARKET_LABEL = "ray.io/market-type"

@@ -11,11 +11,19 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from concoord_ray.config import Config
 from concoord_ray.errors import Diverged
 from concoord_ray.paxos.messages import Decided, is_stop_sign
 
 #: A slot that the log never reaches.
 NEVER = 1 << 62
+#: How many replicas (or all, if there are fewer) must have a slot's effects on disk before it is dropped.
+COPIES = 2
+
+
+def is_long(log_bytes: int, config: Config) -> bool:
+    """Return whether the log exceeds half of its limit. From then on, the leader stops waiting for absent replicas."""
+    return 2 * log_bytes > config.max_log_bytes
 
 
 class _Early(NamedTuple):

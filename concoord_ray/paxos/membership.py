@@ -18,12 +18,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from concoord_ray.config import Config
+from concoord_ray.paxos.log import COPIES, is_long
 from concoord_ray.paxos.messages import Member, View, ordinal_of
-from concoord_ray.paxos.progress import ProgressTracker
-from concoord_ray.paxos.truncation import COPIES, Truncation, is_long
+
+if TYPE_CHECKING:  # Every caller imports this module for ``Size``, and should load no more of consensus than that.
+    from concoord_ray.paxos.progress import ProgressTracker
+    from concoord_ray.paxos.truncation import Truncation
 
 #: An acceptor counts as alive if it has answered within this many heartbeats.
 _ALIVE_HEARTBEATS = 5

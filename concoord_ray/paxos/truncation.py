@@ -10,19 +10,12 @@ at any later time.
 from __future__ import annotations
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import NEVER
+from concoord_ray.paxos.log import COPIES, NEVER, is_long
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.progress import ProgressTracker
 
-#: How many replicas (or all, if there are fewer) must have a slot's effects on disk before it is dropped.
-COPIES = 2
 #: A log of this many bytes is truncated even if that drops only a few slots.
 _TRUNCATE_LOG_BYTES = 4 << 20
-
-
-def is_long(log_bytes: int, config: Config) -> bool:
-    """Return whether the log exceeds half of its limit. From then on, the leader stops waiting for absent replicas."""
-    return 2 * log_bytes > config.max_log_bytes
 
 
 class Truncation:

@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.election import Candidacy
+from concoord_ray.paxos.log import is_long
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.paxos.truncation import is_long
 
 #: A follower lags once it has been behind at this many heartbeats more than it has not, counting up to twice as many.
 _HEARTBEATS = 10

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from concoord_ray.config import Config
-from concoord_ray.paxos.log import Learner
+from concoord_ray.paxos.log import COPIES, Learner
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.paxos.truncation import COPIES
 
 #: This many slots make a snapshot due, however small they are.
 _LOG_SLOTS = 16384

@@ -13,10 +13,9 @@ from concoord_ray.disk.data_directories import open_furthest
 from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.disk.temp_snapshots import TempSnapshots
 from concoord_ray.errors import StorageFailed
-from concoord_ray.paxos.log import Learner
+from concoord_ray.paxos.log import Learner, is_long
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.paxos.truncation import is_long
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.replication.snapshot_transfer import Snapshot
