@@ -18,16 +18,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, cast
 
-from concoord_ray.objects.expiries import Expiries, UnreleasedGrant
+from concoord_ray.objects.expiries import Expiries, Expiring, UnreleasedGrant
 from concoord_ray.objects.grant_selection import block_of
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Held, Waiter, current
-
-if TYPE_CHECKING:
-    from concoord_ray.objects.semaphores import Semaphore
+from concoord_ray.runtime.context import CallContext, Held, Primitive, Waiter, current
 
 
 @stored("OutstandingGrant")
@@ -56,8 +53,8 @@ GrantKey = tuple[Any, ...]
 class Holdings:
     """The outstanding grants of one semaphore. Iterates over them, the oldest first."""
 
-    def __init__(self, primitive: Semaphore, *, by_anyone: bool) -> None:
-        """With ``by_anyone``, a process may release the grants of other processes."""
+    def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
+        """``primitive`` is the semaphore. With ``by_anyone``, a process may release the grants of other processes."""
         self._primitive = primitive
         self._by_anyone = by_anyone
         #: For each key, its grants by number, the oldest first. An inner dict is removed when it becomes empty, and is
@@ -86,7 +83,7 @@ class Holdings:
         hold.peers = self._by_key[self._widest_key(owner)]
         self.total += amount
         if ttl_s is not None:
-            self.expiries = self.expiries or Expiries(self._primitive)
+            self.expiries = self.expiries or Expiries(cast("Expiring", self._primitive))
             self.expiries.start(owner, hold.number, ttl_s)
         effects.holds(owner.scope, self._primitive)
         return hold
