@@ -1,9 +1,9 @@
 """An ensemble on a Ray cluster: its record in the GCS, its actors, and the nodes that they run on.
 
-``gcs`` stores what should exist, ``placement`` decides the next change, ``apply_layout`` carries it out in Ray, and
-``reconciler`` repeats these three. ``members`` starts and stops an ensemble. Its ``actors`` are found by
-``named_actors``, and asked by ``member_requests`` and ``archive_requests``. ``ended_jobs`` tells it which jobs have
-ended.
+``gcs`` stores what should exist: a ``run_plan`` and a ``layout``. ``placement`` decides the next change,
+``apply_layout`` carries it out in Ray, and ``reconciler`` repeats these three. ``members`` starts and stops an
+ensemble. Its ``actors`` are found by ``named_actors``, and asked by ``member_requests`` and ``archive_requests``.
+``ended_jobs`` tells it which jobs have ended.
 
 What the nodes' disks have is read by ``node_disk`` and collected by ``disk_scan``. That serves ``start_from_disks``,
 the ``return_to_data`` of running members, and recoveries (``state_on_disks``).

@@ -68,15 +68,10 @@ logger = logging.getLogger(__name__)
 
 #: The concurrency group (an event loop of its own) that answers ``describe``.
 _STATUS = "status"
-
-
 #: A member that has left the ensemble exits after this time, unless its actor has been killed by then.
 _KILLED_WITHIN_S = 10.0
-
-
 #: How often a registry checks that the reconciler exists.
 _RECONCILER_POLL_S = 10.0
-
 _TRIM_INTERVAL_S = 10.0
 
 
@@ -123,10 +118,29 @@ def _prepare_temp_dir(boot: Boot, node_id: str) -> tuple[str, str]:
     return str(temp_storage.temp_dir_of(session, node_id)), memory
 
 
+async def _find_process_info(boot: Boot, host: str, ports: tuple[int, ...]) -> ProcessInfo:
+    """Ask Ray about this process and its node. The requests that block run in threads."""
+    context = ray.get_runtime_context()
+    with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
+        warnings.simplefilter("ignore", DeprecationWarning)
+        is_restarted = await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed))
+        temp_dir, shared_memory = await asyncio.to_thread(_prepare_temp_dir, boot, context.get_node_id())
+    return ProcessInfo(
+        host=host,
+        node_id=context.get_node_id(),
+        pid=os.getpid(),
+        is_restarted=is_restarted,
+        temp_dir=temp_dir,
+        shared_memory=shared_memory,
+        ports=ports,
+    )
+
+
 def _allowed_ports(config: Config) -> Sequence[int]:
     """Return the ports at which a member on this node may listen; empty for any."""
     if config.ports:
-        return range(config.ports[0], config.ports[1] + 1)
+        lowest, highest = config.ports
+        return range(lowest, highest + 1)
     return worker_ports(ray.get_runtime_context().get_node_id())
 
 
@@ -157,35 +171,29 @@ class RoleActor:
         self._log = ProcessLog(
             f"{decoded.role} {decoded.index} of {decoded.name}", level=config.log_level, log_to=config.log_to
         )
-        context = ray.get_runtime_context()
-        with warnings.catch_warnings():  # Ray's own code warns in ``was_current_actor_reconstructed``.
-            warnings.simplefilter("ignore", DeprecationWarning)
-            process = ProcessInfo(
-                host,
-                context.get_node_id(),
-                os.getpid(),
-                await asyncio.to_thread(lambda: bool(context.was_current_actor_reconstructed)),
-                *await asyncio.to_thread(_prepare_temp_dir, decoded, context.get_node_id()),
-                ports,
-            )
+        self._boot = decoded
+        self._process = await _find_process_info(decoded, host, ports)
         self._role: AcceptorRole | ReplicaRole | RegistryRole | GatewayRole | None = None
+        self._has_started = asyncio.Event()
+        #: Why the role's last attempt to start has failed.
+        self._fault = ""
         self._discovery = RayDiscovery(decoded)
         EventRecorder(Plan.of(decoded)).start()
-        self._has_started = asyncio.Event()
-        self._fault = ""
-        self._boot = decoded
-        self._process = process
-        self._reporting = asyncio.get_running_loop().create_task(report_starvation(decoded, process.node_id))
-        if revive is not None:
-            self._keeping = asyncio.get_running_loop().create_task(_keep_reconciler(Plan.of(decoded), revive))
-        if revive is not None and not process.is_restarted:  # If a trial ends the process, it does so only once.
-            threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
+
+        # Each task is kept in an attribute, since the loop has only a weak reference to it.
+        loop = asyncio.get_running_loop()
+        self._reporting = loop.create_task(report_starvation(decoded, self._process.node_id))
+        if revive is not None:  # Only registries get it.
+            self._keeping = loop.create_task(_keep_reconciler(Plan.of(decoded), revive))
+            if not self._process.is_restarted:  # If a trial ends the process, it does so only once.
+                threading.Thread(target=_try_ray, name="concoord-trial", daemon=True).start()
         with reservation:
-            is_started = await self._start(decoded, process)
+            is_started = await self._start(decoded, self._process)
         if not is_started:
-            self._starting = asyncio.get_running_loop().create_task(self._keep_starting(decoded, process))
+            self._starting = loop.create_task(self._keep_starting(decoded, self._process))
 
     async def _start(self, boot: Boot, process: ProcessInfo) -> bool:
+        """Try once to start the role, and return whether it has started."""
         from concoord_ray.cluster.gcs_reports import report_start  # noqa: PLC0415
         from concoord_ray.cluster.metrics_export import Exporter, with_limits  # noqa: PLC0415
 
@@ -193,9 +201,9 @@ class RoleActor:
             role = _class_of(boot.role)(boot, process, self._discovery)
             await role.start()
         except Exception as error:
-            is_known = str(error) == self._fault
+            is_repeated = str(error) == self._fault
             self._fault = str(error)
-            level = logging.INFO if is_known else logging.CRITICAL
+            level = logging.INFO if is_repeated else logging.CRITICAL
             logger.log(level, "%s %d cannot start, and tries again: %s", boot.role, boot.index, error)
             if not isinstance(error, (StorageError, OSError, ConfigurationError)):
                 logger.log(level, "the cause is neither the disk nor the port", exc_info=error)
@@ -288,9 +296,8 @@ class RoleActor:
         if run is None or run.layout is None:
             return
         replaced = {old for new in run.layout.newest for old in range(ordinal_of(new), new, SUCCESSOR_STEP)}
-        indices = {boot.index, *replaced} - {
-            index for role, index in run.layout.members(boot.config) if role is boot.role
-        }
+        in_layout = {index for role, index in run.layout.members(boot.config) if role is boot.role}
+        indices = {boot.index, *replaced} - in_layout
         try:
             await asyncio.to_thread(retire_data, boot.data_directory().parent, boot.role, indices)
         except StorageError as error:  # Nobody needs these data.
@@ -302,8 +309,9 @@ def _try_ray() -> None:
     from concoord_ray.ray_private.self_test import find_losses  # noqa: PLC0415  # It would slow every first call.
 
     losses = find_losses(look_for_autoscaler)
-    for loss in [each for each in losses if each not in gcs_notes.find_losses()]:
-        logger.warning("%s", loss)
+    for loss in losses:
+        if loss not in gcs_notes.find_losses():  # Otherwise another registry has logged it.
+            logger.warning("%s", loss)
     gcs_notes.set_losses(losses)
 
 
@@ -430,6 +438,7 @@ class GatewayActor(RoleActor):
         store_for_owner(value)
 
     async def _retire(self) -> None:
+        """End this actor for good once its gateway has retired."""
         await (await self._gateway()).has_retired.wait()
         await self.stop()
         await asyncio.to_thread(ray.kill, self._context.current_actor, no_restart=True)
@@ -447,11 +456,11 @@ class GatewayActor(RoleActor):
         return cast("GatewayRole", self._role)
 
 
-# Starting, finding and stopping the actors.
+# Creating the actors.
 
 
 def create_member(plan: Plan, role: Role, index: int, group: PlacementGroup, revive: Revive | None) -> None:
-    """Start a member's actor in a bundle, unless it exists."""
+    """Start a member's actor in the placement group's only bundle, unless that actor exists."""
     options = {
         **options_of(plan.actor_name(role, index)),
         "scheduling_strategy": PlacementGroupSchedulingStrategy(group, placement_group_bundle_index=0),

@@ -15,11 +15,12 @@ from concoord_ray.cluster import gcs
 from concoord_ray.cluster.actors import Revive, create_member
 from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.member_requests import describe, wait_for_all
-from concoord_ray.cluster.named_actors import Key, find_actor, running_members
+from concoord_ray.cluster.named_actors import Key, find_members, running_members
 from concoord_ray.cluster.placement_groups import (
     find_groups,
     group_on,
     names_in_use,
+    pending_names,
 )
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     pass
 
 
-class _PlacementGroup(NamedTuple):
+class _WantedGroup(NamedTuple):
     """A placement group that should exist."""
 
     name: str
@@ -37,27 +38,26 @@ class _PlacementGroup(NamedTuple):
     members: list[tuple[Role, int]]
 
 
-def _groups_of(plan: Plan, layout: Layout) -> dict[int, _PlacementGroup]:
+def _groups_of(plan: Plan, layout: Layout) -> dict[int, _WantedGroup]:
     """Return the placement groups of a layout, by index.
 
     Clients need a registry. So while an ordinal has no node, its registry runs on the node of another ordinal.
     """
     groups = {}
-    shelter = next(filter(None, layout.nodes.values()), "")
+    other_node = next(filter(None, layout.nodes.values()), "")
     for index, node_id in layout.nodes.items():
-        members = [member for member in layout.members(plan.config) if member[1] == index]
+        members = [(role, index) for role in layout.roles(index, plan.config)]
         name = f"{plan.group_name}:members:{index}"
         if node_id:
-            groups[index] = _PlacementGroup(f"{name}:{node_id}", node_id, members)
-        elif shelter and (Role.REGISTRY, index) in members and index in layout.newest:
-            groups[index] = _PlacementGroup(f"{name}:{shelter}:registry", shelter, [(Role.REGISTRY, index)])
+            groups[index] = _WantedGroup(f"{name}:{node_id}", node_id, members)
+        elif other_node and (Role.REGISTRY, index) in members and index in layout.newest:
+            groups[index] = _WantedGroup(f"{name}:{other_node}:registry", other_node, [(Role.REGISTRY, index)])
     return groups
 
 
 def find_unplaced(plan: Plan, layout: Layout) -> set[int]:
     """Return the member indices whose placement groups are still waiting for free resources on their nodes."""
-    table: Any = ray.util.placement_group_table
-    pending = {group["name"] for group in table().values() if group["state"] in ("PENDING", "RESCHEDULING")}
+    pending = pending_names()
     return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
 
 
@@ -70,25 +70,36 @@ def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]
     a slow process never stops an actor that a later layout has started.
     """
     groups = _groups_of(plan, layout)
-    prefix = f"{plan.group_name}:members:"
-    running = {member: find_actor(plan.actor_name(*member)) for member in running_members(plan)}
-    in_use = {name for name in names_in_use() if name.startswith(prefix)}
-    stale = find_groups(in_use - {group.name for group in groups.values()})
+    listed = running_members(plan)
+    actors = find_members(plan, listed)
+    existing = {name for name in names_in_use() if name.startswith(f"{plan.group_name}:members:")}
+    stale_groups = find_groups(existing - {group.name for group in groups.values()})
     if gcs.find_layout(plan) != layout or not gcs.is_active(plan):
         return None
-    kept = {member for group in groups.values() if group.name in in_use for member in group.members}
-    _stop(plan, layout, {member: actor for member, actor in running.items() if actor is not None}, kept)
-    for each in stale:
-        ray.util.remove_placement_group(each)
-    missing = {member for group in groups.values() for member in group.members} - (kept & running.keys())
-    placed = {index: group_on(*groups[index][:2]) for index in {index for _, index in missing}}
-    # Registries start first, since all others look for them. Replicas are next: they start more slowly than acceptors.
-    started = [member for member in reversed(layout.members(plan.config)) if member in missing]
-    if any(role is Role.REGISTRY for role, _ in kept):  # Then acceptors start first: their old node may go soon.
-        started.reverse()
-    for role, index in started:
-        create_member(plan, role, index, placed[index], revive if role is Role.REGISTRY else None)
-    return started
+
+    # A group's name has its node. So a member whose group exists already is where it belongs.
+    in_place = {member for group in groups.values() if group.name in existing for member in group.members}
+    _stop(plan, layout, actors, in_place)
+    for stale in stale_groups:
+        ray.util.remove_placement_group(stale)
+
+    wanted = {member for group in groups.values() for member in group.members}
+    missing = wanted - in_place.intersection(listed)
+    to_start = [member for member in layout.members(plan.config) if member in missing]
+    # Acceptors start first, since their old node may go soon. But if no registry runs, the registries do, since all
+    # others look for them. Replicas are next then: they start more slowly than acceptors.
+    if not any(role is Role.REGISTRY for role, _ in in_place):
+        to_start.reverse()
+    _start(plan, groups, to_start, revive)
+    return to_start
+
+
+def _start(plan: Plan, groups: Mapping[int, _WantedGroup], members: list[tuple[Role, int]], revive: Revive) -> None:
+    """Create the placement groups of these members, and then their actors, in the order of the list."""
+    indices = {index for _, index in members}
+    ray_groups = {index: group_on(groups[index].name, groups[index].node_id) for index in indices}
+    for role, index in members:
+        create_member(plan, role, index, ray_groups[index], revive if role is Role.REGISTRY else None)
 
 
 def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
@@ -101,10 +112,15 @@ def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], k
     if former := [actor for member, actor in running.items() if member not in members]:
         wait_for_all([actor.leave_for_good.remote() for actor in former], CLOSE_TIMEOUT_S)
         if plan.config.storage:
-            answering = describe(plan, list(running)).reports
-            for member, actor in running.items():  # One at a time, since they may share a disk.
-                if member in answering and member[0] is not Role.REGISTRY:
-                    wait_for_all([actor.retire_data.remote()], CLOSE_TIMEOUT_S)
+            _retire_data(plan, running)
     for member, actor in running.items():
         if member not in kept:
             ray.kill(actor, no_restart=True)
+
+
+def _retire_data(plan: Plan, running: Mapping[tuple[Role, int], Any]) -> None:
+    """Have the acceptors and replicas that answer set aside the data that former members have left on their nodes."""
+    answering = describe(plan, list(running)).reports
+    for (role, index), actor in running.items():  # One at a time, since they may share a disk.
+        if role is not Role.REGISTRY and (role, index) in answering:
+            wait_for_all([actor.retire_data.remote()], CLOSE_TIMEOUT_S)

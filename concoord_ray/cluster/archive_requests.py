@@ -31,15 +31,17 @@ def chain_of(plan: Plan) -> Chain:
 
 
 def _replicas(plan: Plan) -> list[named_actors.Key]:
-    return [member for member in named_actors.running_members(plan) if member[0] is Role.REPLICA]
+    return [(role, index) for role, index in named_actors.running_members(plan) if role is Role.REPLICA]
 
 
 def best_report(reports: Iterable[MemberReport]) -> ArchiveReport | None:
     """Return the leader's ``ArchiveReport``, or None. If several replicas claim to lead, return the most advanced."""
-    found = (each.archive for each in reports if each.archive is not None)
-    return max(
-        found, key=lambda each: (each.is_over, bool(each.fenced), each.next_slot, each.has_written), default=None
-    )
+    of_leaders = [report.archive for report in reports if report.archive is not None]
+    return max(of_leaders, key=_progress_of, default=None)
+
+
+def _progress_of(report: ArchiveReport) -> tuple[bool, bool, int, bool]:
+    return report.is_over, bool(report.fenced), report.next_slot, report.has_written
 
 
 def find_report(plan: Plan) -> ArchiveReport | None:
@@ -49,18 +51,18 @@ def find_report(plan: Plan) -> ArchiveReport | None:
 
 def tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
     """Call a method of every replica without waiting for it, and return the number of replicas."""
-    found = named_actors.find_members(plan, _replicas(plan)).values()
-    for actor in found:
+    actors = named_actors.find_members(plan, _replicas(plan)).values()
+    for actor in actors:
         getattr(actor, method).remote(*arguments)
-    return len(found)
+    return len(actors)
 
 
 def lag_error(plan: Plan, report: ArchiveReport | None, outcome: str) -> Exception:
     """Return the error for an archive that is behind: QuorumLost if no leader reports, else ArchiveUnavailable."""
     if report is None:
         return QuorumLost(f"The ensemble {plan.name!r} has no leader to write to {chain_of(plan)}. {outcome}")
-    why = report.error or "The store is slow, or the state cannot be saved: see concoord.status()."
-    return ArchiveUnavailable(f"The archive of {plan.name!r} is {report.lag_s:.0f} s behind. {why} {outcome}")
+    reason = report.error or "The store is slow, or the state cannot be saved: see concoord.status()."
+    return ArchiveUnavailable(f"The archive of {plan.name!r} is {report.lag_s:.0f} s behind. {reason} {outcome}")
 
 
 def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
@@ -73,8 +75,8 @@ def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
         report = find_report(plan)
         if report is not None and (report.is_over or report.is_working):
             return report
-        has_waited = time.monotonic() > patient_until_s and (report is None or bool(report.error))
-        if has_waited or time.monotonic() > until_s:
+        is_stuck = report is None or bool(report.error)  # A leader that is only slow gets until ``until_s``.
+        if (is_stuck and time.monotonic() > patient_until_s) or time.monotonic() > until_s:
             raise lag_error(plan, report, outcome)
         time.sleep(_LOOK_AGAIN_S)
 
@@ -88,9 +90,11 @@ def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
     while gcs.is_running(plan):
         reports = member_requests.describe(plan, _replicas(plan)).reports.values()
         if (report := best_report(reports)) is not None:
-            slot = max(each.applied_slot for each in reports) if slot is None else slot
-            can_save = report.snapshot_bytes <= most_bytes and not any(each.unsaved for each in reports)
-            if report.is_over or (report.next_slot >= slot and (report.snapshot_slot >= slot or not can_save)):
+            if slot is None:
+                slot = max(replica.applied_slot for replica in reports)
+            can_save = report.snapshot_bytes <= most_bytes and not any(replica.unsaved for replica in reports)
+            lacks_snapshot = can_save and report.snapshot_slot < slot
+            if report.is_over or (report.next_slot >= slot and not lacks_snapshot):
                 return
             if can_save:
                 tell_replicas(plan, "archive_snapshot", slot)

@@ -29,15 +29,19 @@ class DirectoryWatch(MessageHandler):
 
     def reports(self, layout: Layout) -> dict[Key, MemberReport]:
         """Return the reports of the layout's members that have lately reported, from the nodes where they belong."""
-        listed = self.messenger.listed
+        directory = self.messenger.listed
         members = layout.members(self.plan.config)
-        return {
-            (each.member.role, each.member.index): each
-            for each in listed.members
-            if (each.member.role, each.member.index) in members
-            and each.node_id == layout.nodes[each.member.index]
-            and each.member not in listed.late
-        }
+        reports: dict[Key, MemberReport] = {}
+        for report in directory.members:
+            role = report.member.role
+            index = report.member.index
+            if (
+                (role, index) in members
+                and report.node_id == layout.nodes[index]
+                and report.member not in directory.late
+            ):
+                reports[role, index] = report
+        return reports
 
     def close(self) -> None:
         """Let the thread close its connections and end."""

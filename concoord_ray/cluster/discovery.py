@@ -42,7 +42,8 @@ class RayDiscovery(Discovery):
 
     def __init__(self, boot: Boot) -> None:
         self._plan = Plan.of(boot)
-        self._place = boot.role, boot.index
+        self._role = boot.role
+        self._index = boot.index
         self._is_member = boot.role not in (Role.CLIENT, Role.GATEWAY)
         #: The id of the run whose registries ``registries`` returned last.
         self._run_id: str | None = None
@@ -68,19 +69,21 @@ class RayDiscovery(Discovery):
         run = await asyncio.to_thread(gcs.find_run if self._is_member else gcs.find_for_clients, self._plan)
         if run is None:
             return {}
-        before = self._plan
-        self._plan = run.plan
         owner = None if self._is_member or run.ownership is None else run.ownership.remote_owner
-        last = self._run_id
-        self._run_id = (owner or run.plan).run_id
-        if last not in (None, self._run_id) or before.run_id != run.plan.run_id:
-            raise MembersChanged(run.plan.boot(*self._place))
+        serving_run_id = run.plan.run_id if owner is None else owner.run_id
+        has_changed = run.plan.run_id != self._plan.run_id or self._run_id not in (None, serving_run_id)
+        self._plan = run.plan
+        self._run_id = serving_run_id
+        if has_changed:
+            raise MembersChanged(run.plan.boot(self._role, self._index))
         if owner is not None:
             return {member.index: (Address(ip, port), member.incarnation) for member, ip, port in owner.registries}
         layout = run.layout or Layout.first(self._plan.config)
         indices = [index for role, index in layout.members(self._plan.config) if role is Role.REGISTRY]
         reports = await asyncio.gather(*map(self._describe, indices))
-        return {r.member.index: (r.address, r.member.incarnation) for r in reports if r is not None}
+        return {
+            report.member.index: (report.address, report.member.incarnation) for report in reports if report is not None
+        }
 
     async def _describe(self, index: int) -> MemberReport | None:
         try:
@@ -90,5 +93,5 @@ class RayDiscovery(Discovery):
             encoded = await asyncio.wait_for(actor.describe.remote(), DESCRIBE_TIMEOUT_S)
         except (ValueError, asyncio.TimeoutError, ray.exceptions.RayError):  # Not created yet, or restarting.
             return None
-        said = decode_described(encoded)
-        return said if isinstance(said, MemberReport) else None
+        answer = decode_described(encoded)
+        return answer if isinstance(answer, MemberReport) else None

@@ -24,7 +24,9 @@ from concoord_ray.ray_private.cluster import ended_among
 logger = logging.getLogger(__name__)
 
 #: The pause between two looks. Ray lists every job that it has ever run, so the pause grows with the time of a look.
-_LEAST_PAUSE_S, _MOST_PAUSE_S, _PAUSE_FACTOR = 2.0, 30.0, 20
+_LEAST_PAUSE_S = 2.0
+_MOST_PAUSE_S = 30.0
+_PAUSE_FACTOR = 20
 #: Processes of other jobs get this long, with one and the same leader, to record the handles that they have received.
 #: If a lease is longer they get that, since a pause that costs no lock must not cost an object.
 _HANDOVER_S = 5.0
@@ -39,8 +41,9 @@ def keep_reporting(plan: Plan) -> None:
             began_s = time.monotonic()
             ended = ended_among(gcs_notes.find_keepers(plan.name))
             pause_s = min(max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - began_s)), _MOST_PAUSE_S)
-            for name in ended if ended and _report(plan, ended) else ():
-                gcs_notes.mark_keeper(plan.name, name, is_keeper=False)
+            if ended and _report(plan, ended):
+                for name in ended:
+                    gcs_notes.mark_keeper(plan.name, name, is_keeper=False)
         except Exception as error:  # Ray raises various errors while its GCS is away, and there may be no leader.
             logger.info("%r: cannot report the jobs that have ended, and tries again: %r", plan.name, error)
 

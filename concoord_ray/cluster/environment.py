@@ -46,6 +46,7 @@ def _job_environment() -> dict[str, Any]:
 
 
 def _has_members_environment(plan: Plan) -> bool:
+    """Return whether neither the ensemble nor this job has a ``runtime_env``."""
     return not plan.config.runtime_env and not _job_environment()
 
 
@@ -72,11 +73,11 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
             # Release 0.4.0 has its number in a module of another name.
             is_older = importlib.util.find_spec("concoord_ray.protocol.releases") is not None
             module = "releases" if is_older else "version_compatibility"
-            found = importlib.import_module(f"concoord_ray.protocol.{module}").RELEASE
+            release = importlib.import_module(f"concoord_ray.protocol.{module}").RELEASE
             importlib.import_module("concoord_ray.roles.replica")
         except ImportError as error:
             return str(error)
-        return "" if found == RELEASE else f"the nodes have release {found}"
+        return "" if release == RELEASE else f"the nodes have release {release}"
 
     trial = ray.remote(try_import).options(num_cpus=0, resources=ray_nodes.on_head()).remote()
     return str(ray.get(trial, timeout=timeout_s))
@@ -84,18 +85,19 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
 
 def reconciler_of(plan: Plan, until_s: float) -> Any:
     """Return the reconciler's actor, which is started if there is none. Raises ConfigurationError."""
-    while (found := named_actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
-        if time.monotonic() > until_s:  # A registry of that release starts it again within seconds.
+    # This process must not start the reconciler of another release. A registry of that release does, within seconds.
+    while (reconciler := named_actors.find_actor(plan.reconciler_name)) is None and not _is_own_release(plan):
+        if time.monotonic() > until_s:
             check_own_release(plan.name, "Starting the reconciler")
         time.sleep(_LOOK_AGAIN_S)
-    if found is not None:
-        return found
+    if reconciler is not None:
+        return reconciler
     if is_inheritable(plan):
         return create_reconciler(plan)
     _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
-    if (found := named_actors.find_actor(plan.reconciler_name)) is None:
+    if (reconciler := named_actors.find_actor(plan.reconciler_name)) is None:
         raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call concoord.init({plan.name!r}).")
-    return found
+    return reconciler
 
 
 def with_members_environment(plan: Plan, create: Callable[..., Any], *arguments: Any) -> Any:
@@ -104,7 +106,7 @@ def with_members_environment(plan: Plan, create: Callable[..., Any], *arguments:
     That is this process if ``is_inheritable``, and else the reconciler. The actors that ``create`` starts inherit the
     environment. Raises ConfigurationError.
     """
-    return create(plan, *arguments) if is_inheritable(plan) else _ask(plan, "create", create, *arguments)
+    return create(plan, *arguments) if is_inheritable(plan) else _ask_reconciler(plan, "create", create, *arguments)
 
 
 def start_gateway(plan: Plan, node_id: str) -> Any:
@@ -114,17 +116,18 @@ def start_gateway(plan: Plan, node_id: str) -> Any:
     """
     if _has_members_environment(plan):
         return actors.gateway_on(plan, node_id)
-    return _ask(plan, "create", actors.gateway_on, node_id)
+    return _ask_reconciler(plan, "create", actors.gateway_on, node_id)
 
 
 def learn_about_autoscaler(plan: Plan, until_s: float) -> None:
     """Make sure that the GCS records whether the cluster has an autoscaler. Raises ConfigurationError."""
     if not ray_nodes.look_for_autoscaler():  # This process is not on the head, but the reconciler is.
         reconciler_of(plan, until_s)
-        _ask(plan, "look_for_autoscaler")
+        _ask_reconciler(plan, "look_for_autoscaler")
 
 
-def _ask(plan: Plan, method: str, *arguments: Any) -> Any:
+def _ask_reconciler(plan: Plan, method: str, *arguments: Any) -> Any:
+    """Call a method of the reconciler's actor, and return its result. Raises ConfigurationError."""
     run = find_current(plan)  # A client still has the plan of the run in which it began.
     reconciler = reconciler_of(plan if run is None else run.plan, time.monotonic() + _RECONCILER_TIMEOUT_S)
     try:
@@ -136,8 +139,9 @@ def _ask(plan: Plan, method: str, *arguments: Any) -> Any:
 
 
 def _run_launcher(plan: Plan, timeout_s: float) -> None:
+    """Run ``launch`` as a new driver, which inherits nothing from this job. Raises ConfigurationError."""
     variables = variables_of_new_job() | {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
-    orders = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_choices(plan))))
+    orders = msgspec.msgpack.encode((plan, ray.get_runtime_context().gcs_address, list(_runtime_envs_to_try(plan))))
     command = [sys.executable, "-c", f"from {__name__} import launch; launch()"]
     text = f"The environment for the members of {plan.name!r} could not be set up"
     try:  # Ray puts a driver's directory on the path of its workers.
@@ -150,17 +154,23 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
         raise ConfigurationError(f"{text}: {ended.stderr.decode(errors='replace').strip()[-2000:]}")
 
 
-def _choices(plan: Plan) -> Iterator[dict[str, Any]]:
+def _runtime_envs_to_try(plan: Plan) -> Iterator[dict[str, Any]]:
     """Yield the ``runtime_env``s to try for the members. Each takes more from the calling job than the previous one."""
     own = plan.config.runtime_env
     job = _job_environment()
     yield own
+
+    # The nodes may lack this package.
     modules = own.get("py_modules", [])
     package = {"py_modules": [*modules, str(_PACKAGE)]} if _PACKAGE.is_dir() else {}
     yield own | package
+
+    # They may also lack its dependencies, which the job installs by ``pip`` or the like.
     installers = {key: job[key] for key in INSTALLERS if key in job and own.keys().isdisjoint(INSTALLERS)}
     if installers and "py_executable" not in installers:  # ``uv run`` needs the job's working directory.
         yield installers | own | package
+
+    # The job may have those among its own files.
     files = {key: job[key] for key in ("working_dir",) if key in job}
     path = {name: value for name, value in job.get("env_vars", {}).items() if name == "PYTHONPATH"}
     merged = {"py_modules": [*modules, *job.get("py_modules", [])], "env_vars": path | own.get("env_vars", {})}
@@ -196,7 +206,7 @@ def differing_libraries(plan: Plan, cls: type) -> list[str]:
         return []
     versions = versions_of(required_packages(cls) - sys.stdlib_module_names)
     here = {module: version for module, version in versions.items() if version is not None}
-    there = _ask(plan, "versions_of", sorted(here)) if here else {}
+    there = _ask_reconciler(plan, "versions_of", sorted(here)) if here else {}
     return [
         f"{module} is {here[module]} here, and {version or 'missing'} on the members"
         for module, version in there.items()

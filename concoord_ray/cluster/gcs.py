@@ -3,10 +3,7 @@
 A **run** is the time from one start of an ensemble to its stop (``run_plan``). The **current** run of a name is the one
 in the record.
 
-The record is a register with compare-and-set, built on the GCS's put-if-absent. It is a sequence of numbered values,
-and only the last value is valid. A change puts a value under the next number, unless that number is taken, and then
-deletes the older values. Numbers are never reused, so a change that was based on an outdated value fails. The phase of
-a run changes only in this way::
+The record is a register with compare-and-set (``gcs_register``). The phase of a run changes only in this way::
 
     nothing ──▶ STARTING ──▶ RUNNING ──▶ ENDING ──▶ nothing, or STARTING of the run that replaces it
                     └──────── given up ────▲
@@ -37,12 +34,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from concoord_ray.cluster.gcs_register import Register, register_names
 from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
-from concoord_ray.paxos.messages import Role, View, ordinal_of
+from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED, is_older
 from concoord_ray.ray_private.key_value_store import records
 from concoord_ray.roles.member_directory import Directory, MemberReport
@@ -53,7 +51,8 @@ if TYPE_CHECKING:
 #: Events are kept by kind, so that a thousand expired sessions do not hide an election.
 _EVENTS_PER_KIND = 8
 #: The prefixes of the keys of a name's two records.
-_CURRENT, _BESIDE = "plan", "beside"
+_CURRENT = "plan"
+_BESIDE = "beside"
 
 
 class Phase(str, enum.Enum):
@@ -114,9 +113,12 @@ class Run(msgspec.Struct, frozen=True):
     @property
     def directory(self) -> Directory:
         """The addresses at which a new client can try the members at once, before a registry has named them."""
-        is_serving = self.phase is Phase.RUNNING and not self.is_guest
-        members = (self.layout or Layout.first(self.plan.config)).members(self.plan.config) if is_serving else []
-        return Directory(tuple(each for each in self.started if (each.member.role, each.member.index) in members))
+        if self.phase is not Phase.RUNNING or self.is_guest:
+            return Directory(())
+        members = (self.layout or Layout.first(self.plan.config)).members(self.plan.config)
+        return Directory(
+            tuple(report for report in self.started if (report.member.role, report.member.index) in members)
+        )
 
     @property
     def ownership(self) -> OwnershipRecord | None:
@@ -205,14 +207,14 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     Raises OtherVersion if a release before the last runs the ensemble, or one with another protocol. This one would
     misread its record, and could stop it without saving its last calls.
     """
-    number, value = _last_value(name, prefix)
-    found = msgspec.msgpack.decode(value, type=_AnyRun | None)
-    if found is None:
+    number, value = Register(prefix, name).read()
+    header = msgspec.msgpack.decode(value or _NO_RUN, type=_AnyRun | None)
+    if value is None or header is None:
         return NameRecord(name, number, None, prefix)
-    if found.protocol != PROTOCOL_VERSION:
+    if header.protocol != PROTOCOL_VERSION:
         raise _too_far_apart(name)
     run = msgspec.msgpack.decode(value, type=Run)
-    if found.writer != RELEASE:
+    if header.writer != RELEASE:
         run = _with_origin(run)
     if is_older(run.release, LAST_RELEASE):
         raise _too_far_apart(name)
@@ -228,55 +230,49 @@ def _too_far_apart(name: str) -> OtherVersion:
 
 
 def _with_origin(run: Run) -> Run:
+    """Return a run that another release has stored, with the fields that this may have dropped."""
     stored = records().get(_origin_key(run.plan))
     origin = _Origin(UNNAMED, run.plan.config) if stored is None else msgspec.msgpack.decode(stored, type=_Origin)
     return replace(run, plan=replace(run.plan, config=origin.config), release=origin.release, writer=RELEASE)
 
 
-def check_own_release(name: str, what: str) -> None:
-    """Raise OtherVersion if another release runs the ensemble. ``what`` names the refused call."""
+def check_own_release(name: str, operation: str) -> None:
+    """Raise OtherVersion if another release runs the ensemble. ``operation`` names the refused call."""
     if (run := find_record(name).run) is not None and run.release != RELEASE:
         raise OtherVersion(
-            f"{what} needs the ensemble's own release of concoord_ray: {name!r} has {run.release}, and this process "
-            f"{RELEASE}. Nothing was changed. Call it with {run.release}, or first update the ensemble with "
+            f"{operation} needs the ensemble's own release of concoord_ray: {name!r} has {run.release}, and this "
+            f"process {RELEASE}. Nothing was changed. Call it with {run.release}, or first update the ensemble with "
             f"concoord.restart({name!r})."
         )
 
 
-def _last_value(name: str, prefix: str = _CURRENT) -> tuple[int, bytes]:
-    while number := max(_numbers(name, prefix), default=0):
-        if (value := records().get(_key(name, number, prefix))) is not None:  # Otherwise a later value has replaced it.
-            return number, value
-    return 0, _NO_RUN
-
-
 def _change(record: NameRecord, run: Run | None) -> bool:
-    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read."""
+    """Do what ``_store`` does, and keep the keys with the runs' ``_Origin`` up to date."""
     old = record.run
-    if run is not None and run.release == RELEASE and (old is None or (old.plan, old.release) != (run.plan, RELEASE)):
-        records().put(_origin_key(run.plan), msgspec.msgpack.encode(_Origin(RELEASE, run.plan.config)), overwrite=True)
+    if run is not None and run.release == RELEASE:
+        has_origin = old is not None and old.plan == run.plan and old.release == RELEASE
+        if not has_origin:  # It is written first, so that whoever finds the run also finds its origin.
+            origin = _Origin(RELEASE, run.plan.config)
+            records().put(_origin_key(run.plan), msgspec.msgpack.encode(origin), overwrite=True)
     is_stored = _store(record, run)
-    if old is None or run is None or old.plan.run_id != run.plan.run_id:
-        for each in (old, run):
-            if each is not None and find_run(each.plan) is None:  # It has ended, or has lost the race for the name.
-                records().delete(_origin_key(each.plan))
+    if _id_of(old) != _id_of(run):
+        _forget_origin_if_gone(old)  # It may have ended.
+        _forget_origin_if_gone(run)  # It may have lost the race for the name.
     return is_stored
 
 
+def _id_of(run: Run | None) -> str | None:
+    return None if run is None else run.plan.run_id
+
+
+def _forget_origin_if_gone(run: Run | None) -> None:
+    if run is not None and find_run(run.plan) is None:
+        records().delete(_origin_key(run.plan))
+
+
 def _store(record: NameRecord, run: Run | None) -> bool:
-    number = record.number + 1
-    encoded = msgspec.msgpack.encode(run)
-    key = _key(record.name, number, record.prefix)
-    existed = records().put(key, encoded, overwrite=False)
-    # Ray repeats a put whose answer was lost, and then finds its own value.
-    if existed and records().get(key) != encoded:
-        return False
-    numbers = _numbers(record.name, record.prefix)
-    last = max(numbers, default=0)
-    for passed in numbers:
-        if passed < last:
-            records().delete(_key(record.name, passed, record.prefix))
-    return last == number  # Otherwise a later value exists: ours was replaced, or came too late.
+    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read."""
+    return Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
 
 
 def find_plan(name: str) -> Plan | None:
@@ -291,11 +287,12 @@ def find_run(plan: Plan) -> Run | None:
 
 def _record_of(plan: Plan) -> NameRecord | None:
     """Return the record of a run that has its name, or waits for it. A former run has none, so it cannot go on."""
-    for prefix in (_CURRENT, _BESIDE):
-        run = (record := find_record(plan.name, prefix)).run
-        if run is not None and run.plan.run_id == plan.run_id and (prefix == _CURRENT or run.view is None):
-            return record
-    return None
+    current = find_record(plan.name)
+    if _id_of(current.run) == plan.run_id:
+        return current
+    beside = find_record(plan.name, _BESIDE)
+    is_waiting = beside.run is not None and beside.run.plan.run_id == plan.run_id and beside.run.view is None
+    return beside if is_waiting else None
 
 
 def find_beside(name: str) -> Run | None:
@@ -305,10 +302,12 @@ def find_beside(name: str) -> Run | None:
 
 def replace_beside(name: str, old: Run | None, new: Run | None) -> bool:
     """Put ``new`` beside the current run in place of ``old``. Return False if the run there is another one."""
-    while ((record := find_record(name, _BESIDE)).plan and record.plan.run_id) == (old and old.plan.run_id):
+    while True:
+        record = find_record(name, _BESIDE)
+        if _id_of(record.run) != _id_of(old):
+            return False
         if _store(record, new):
             return True
-    return False
 
 
 def find_current(plan: Plan) -> Run | None:
@@ -334,7 +333,10 @@ def propose(run: Run, record: NameRecord) -> bool:
 
 
 def _update(plan: Plan, change: Callable[[Run], Run | None]) -> Run | None:
-    """Apply ``change`` to the plan's run and return the result. Return None if that is not the current run."""
+    """Apply ``change`` to the plan's run and return the result. Return None if that is not the current run.
+
+    If another process changes the record meanwhile, ``change`` is applied again, to the new value.
+    """
     while (record := _record_of(plan)) is not None and record.run is not None:
         run = change(record.run)
         if run == record.run or _change(record, run):
@@ -365,6 +367,7 @@ def mark_ending(plan: Plan) -> bool:
     """Mark the run as ending, so that nobody joins it. Return False if it is gone."""
 
     def ended(run: Run) -> Run:
+        # A recovery passes a plan that says where it has put the state. Any other caller must not erase that.
         return replace(run, plan=run.plan if plan.rescued is None else plan, phase=Phase.ENDING)
 
     return _update(plan, ended) is not None
@@ -388,12 +391,12 @@ def is_guest(plan: Plan) -> bool:
     return run is not None and run.is_guest
 
 
-def check_is_owner(name: str, what: str) -> None:
-    """Raise ConfigurationError if this cluster is only a guest of the ensemble. ``what`` names the refused call."""
+def check_is_owner(name: str, operation: str) -> None:
+    """Raise ConfigurationError if this cluster is only the ensemble's guest. ``operation`` names the refused call."""
     run = find_record(name).run
     if run is not None and run.is_guest:
         raise ConfigurationError(
-            f"The ensemble {name!r} runs in another cluster, and this one is only its guest. Call {what} there."
+            f"The ensemble {name!r} runs in another cluster, and this one is only its guest. Call {operation} there."
         )
 
 
@@ -498,8 +501,11 @@ def set_starved(plan: Plan, role: Role, index: int, starved: Starved | None) -> 
     """Record that a member is starved of CPU, or with None that it is not. Safe to repeat."""
 
     def changed(run: Run) -> Run:
-        others = tuple(each for each in run.starved if each[:2] != (role, index))
-        return msgspec.structs.replace(run, starved=others if starved is None else (*others, (role, index, starved)))
+        by_member = {(other_role, other_index): other for other_role, other_index, other in run.starved}
+        by_member.pop((role, index), None)
+        if starved is not None:
+            by_member[role, index] = starved
+        return replace(run, starved=tuple((*member, how) for member, how in by_member.items()))
 
     _update(plan, changed)
 
@@ -510,11 +516,12 @@ def set_started(plan: Plan, report: MemberReport) -> None:
     A cluster may have thousands of gateways, so each has a key of its own.
     """
 
-    def place_of(each: MemberReport) -> tuple[Role, int]:
-        return each.member.role, ordinal_of(each.member.index)
+    def place_of(member: Member) -> tuple[Role, int]:
+        return member.role, ordinal_of(member.index)
 
     def changed(run: Run) -> Run:
-        return replace(run, started=(*(each for each in run.started if place_of(each) != place_of(report)), report))
+        others = [other for other in run.started if place_of(other.member) != place_of(report.member)]
+        return replace(run, started=(*others, report))
 
     if report.member.role is Role.GATEWAY:
         records().put(_gateway_key(plan, report.member.index), msgspec.msgpack.encode([report]), overwrite=True)
@@ -524,27 +531,27 @@ def set_started(plan: Plan, report: MemberReport) -> None:
 
 def find_gateway(plan: Plan, index: int) -> Directory:
     """Return a directory with the gateway that has last started with this index, if any has. It may have retired."""
-    found = records().get(_gateway_key(plan, index))
-    return Directory(() if found is None else msgspec.msgpack.decode(found, type=tuple[MemberReport, ...]))
+    encoded = records().get(_gateway_key(plan, index))
+    return Directory(() if encoded is None else msgspec.msgpack.decode(encoded, type=tuple[MemberReport, ...]))
 
 
 def plan_names() -> list[str]:
     """Return the names of all ensembles of the cluster, whichever release runs them."""
-    names = {key.split(":")[1] for key in records().keys(f"{_CURRENT}:")}
-    return sorted(name for name in names if _last_value(name)[1] != _NO_RUN)
+    names = []
+    for name in sorted(register_names(_CURRENT)):
+        _, value = Register(_CURRENT, name).read()
+        if value not in (None, _NO_RUN):
+            names.append(name)
+    return names
 
 
 def find_plans() -> list[Plan]:
     """Return the plans of the cluster's ensembles, except those that this release cannot call."""
-    found = []
+    plans = []
     for name in plan_names():
         with contextlib.suppress(OtherVersion):
-            found.append(find_plan(name))
-    return [plan for plan in found if plan is not None]
-
-
-def _numbers(name: str, prefix: str) -> list[int]:
-    return [int(key.split(":")[2]) for key in records().keys(f"{prefix}:{name}:")]
+            plans.append(find_plan(name))
+    return [plan for plan in plans if plan is not None]
 
 
 def _gateway_key(plan: Plan, index: int | str) -> str:
@@ -553,7 +560,3 @@ def _gateway_key(plan: Plan, index: int | str) -> str:
 
 def _origin_key(plan: Plan) -> str:
     return f"origin:{plan.name}:{plan.run_id}"
-
-
-def _key(name: str, number: int, prefix: str) -> str:
-    return f"{prefix}:{name}:{number}"

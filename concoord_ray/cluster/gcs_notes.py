@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     pass
 
 
+# Nodes.
+
+
 def drained_nodes() -> set[str]:
     """Return the ids of the nodes marked by ``concoord drain``. The members of all ensembles must leave these nodes."""
     return {key.removeprefix("drain:") for key in records().keys("drain:")}
@@ -36,8 +39,8 @@ def drain_patience_s(node_id: str) -> float:
 
 def find_monitor_mode(head_id: str) -> MonitorMode | None:
     """Return the mode of Ray's monitor on this head node, None if no process there has recorded it yet."""
-    found = records().get(f"monitor:{head_id}")
-    return None if found is None else MonitorMode(found.decode())
+    value = records().get(f"monitor:{head_id}")
+    return None if value is None else MonitorMode(value.decode())
 
 
 def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
@@ -45,14 +48,21 @@ def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
     records().put(f"monitor:{head_id}", mode.value.encode(), overwrite=False)
 
 
+# Ray's version.
+
+
 def find_losses() -> list[str]:
     """Return what fails with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
-    return msgspec.msgpack.decode(records().get("losses") or msgspec.msgpack.encode([]), type=list[str])
+    encoded = records().get("losses")
+    return msgspec.msgpack.decode(encoded, type=list[str]) if encoded else []
 
 
 def set_losses(losses: list[str]) -> None:
     """Record the result of ``ray_private.self_test``."""
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
+
+
+# Families.
 
 
 class Spread(NamedTuple):
@@ -74,6 +84,9 @@ def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
     _put_or_delete(f"family:{family!r}:{msgspec.json.encode(spread).decode()}", b"1" if is_spread else None)
 
 
+# Jobs.
+
+
 def find_keepers(name: str) -> list[str]:
     """Return the jobs and processes whose end the ensemble with this name has yet to be told (``ended_jobs``)."""
     return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
@@ -86,8 +99,8 @@ def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
 
 def find_job_default(job_id: str) -> str | None:
     """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
-    found = records().get(f"default:{job_id}")
-    return None if found is None else found.decode()
+    name = records().get(f"default:{job_id}")
+    return None if name is None else name.decode()
 
 
 def set_job_default(job_id: str, name: str) -> None:

@@ -79,13 +79,14 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
     The member cannot say that in its report, because a starved member does not answer in time.
     """
     before = CpuWaits.measure()
-    recorded = None
+    was_starved = None
     while True:
         await asyncio.sleep(_STARVATION_PERIOD_S)
         waits = CpuWaits.measure()
         is_starved = waits.is_starved_since(before)
         before = waits
-        if is_starved is recorded:  # The first result is always recorded: an earlier process may have left its own.
+        # The first result is always recorded, since an earlier process may have left its own.
+        if is_starved is was_starved:
             continue
         starved = Starved(node_id, os.getpriority(os.PRIO_PROCESS, 0)) if is_starved else None
         try:
@@ -93,4 +94,4 @@ async def report_starvation(boot: Boot, node_id: str) -> None:
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.info("cannot record whether this member is starved (%s); trying again", error)
         else:
-            recorded = is_starved
+            was_starved = is_starved

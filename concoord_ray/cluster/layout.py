@@ -41,12 +41,13 @@ class Layout(msgspec.Struct, frozen=True):
     def first(cls, config: Config) -> Layout:
         """Return the layout of a new ensemble, without nodes."""
         size = Size(config.acceptors, config.replicas)
-        return cls(size, {}, size).sized(size, config)
+        return cls(size, nodes={}, wanted=size).sized(size, config)
 
     @property
     def newest(self) -> list[int]:
         """The index of the newest members of each ordinal, from ordinal 0 up. A move raises the index by 100."""
-        return sorted({ordinal_of(index): index for index in sorted(self.nodes)}.values(), key=ordinal_of)
+        by_ordinal = {ordinal_of(index): index for index in sorted(self.nodes)}  # A higher index replaces a lower one.
+        return [by_ordinal[ordinal] for ordinal in sorted(by_ordinal)]
 
     @property
     def is_resizing(self) -> bool:
@@ -59,12 +60,16 @@ class Layout(msgspec.Struct, frozen=True):
 
     def roles(self, index: int, config: Config) -> list[Role]:
         """Return the roles that have a member at an index."""
-        counts = zip((Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY), (*self.size, config.registries), strict=True)
-        return [role for role, count in counts if ordinal_of(index) < count]
+        counts = {
+            Role.ACCEPTOR: self.size.acceptors,
+            Role.REPLICA: self.size.replicas,
+            Role.REGISTRY: config.registries,
+        }
+        return [role for role, count in counts.items() if ordinal_of(index) < count]
 
     def members(self, config: Config) -> list[tuple[Role, int]]:
         """Return all acceptors, then replicas, then registries, each sorted by ordinal."""
-        indices = sorted(sorted(self.nodes), key=ordinal_of)
+        indices = sorted(self.nodes, key=lambda index: (ordinal_of(index), index))
         roles = (Role.ACCEPTOR, Role.REPLICA, Role.REGISTRY)
         return [(role, index) for role in roles for index in indices if role in self.roles(index, config)]
 

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+#: Decodes the result of ``RoleActor.describe``: a report, or else a fault.
 decode_described = msgspec.msgpack.Decoder(Union[MemberReport, str]).decode
 #: Timeout of ``describe``; a member that takes longer counts as absent.
 DESCRIBE_TIMEOUT_S = 1.0
@@ -53,32 +54,35 @@ class Described(NamedTuple):
 
 def describe(plan: Plan, members: Sequence[Key], timeout_s: float = DESCRIBE_TIMEOUT_S) -> Described:
     """Ask members through Ray for their reports; leave out those that do not answer in time."""
-    refs = {actor.describe.remote(): member for member, actor in find_members(plan, members).items()}
+    member_of = {actor.describe.remote(): member for member, actor in find_members(plan, members).items()}
     described = Described({}, {})
-    for ref in wait_for_all(list(refs), timeout_s):
+    for ref in wait_for_all(list(member_of), timeout_s):
         try:
-            said = decode_described(ray.get(ref))
+            answer = decode_described(ray.get(ref))
         except ray.exceptions.RayTaskError as error:
-            said = str(error.cause)
+            answer = str(error.cause)
         except ray.exceptions.RayError:  # It died while it was asked, or no node can run it.
             continue
-        if isinstance(said, MemberReport):
-            described.reports[refs[ref]] = said
+        if isinstance(answer, MemberReport):
+            described.reports[member_of[ref]] = answer
         else:
-            described.faults[refs[ref]] = said
+            described.faults[member_of[ref]] = answer
     return described
 
 
 def find_leader(plan: Plan, replicas: Sequence[Key], timeout_s: float) -> dict[Key, MemberReport]:
     """Ask replicas for their reports until one says that it leads. Return its report by its key, or nothing."""
-    asked = {actor.describe.remote(): member for member, actor in find_members(plan, replicas).items()}
+    member_of = {actor.describe.remote(): member for member, actor in find_members(plan, replicas).items()}
     until_s = time.monotonic() + timeout_s
-    while asked and (ready := ray.wait(list(asked), timeout=max(0.0, until_s - time.monotonic()))[0]):
-        member = asked.pop(ready[0])
+    while member_of:
+        ready, _ = ray.wait(list(member_of), timeout=max(0.0, until_s - time.monotonic()))
+        if not ready:
+            break
+        member = member_of.pop(ready[0])
         with contextlib.suppress(ray.exceptions.RayError):  # It has failed, so it does not lead.
-            said = decode_described(ray.get(ready[0]))
-            if isinstance(said, MemberReport) and said.is_leader:
-                return {member: said}
+            answer = decode_described(ray.get(ready[0]))
+            if isinstance(answer, MemberReport) and answer.is_leader:
+                return {member: answer}
     return {}
 
 
@@ -136,20 +140,23 @@ def save_storage(plan: Plan) -> None:
 
     Members that do not answer are skipped. The acceptors' disks have the acknowledged slots in any case.
     """
-    members = [member for member in running_members(plan) if member[0] is not Role.REGISTRY]
-    asked = {
+    members = _members_with_data(plan)
+    # An acceptor is asked only to see whether it answers.
+    member_of = {
         (actor.stop_serving if role is Role.REPLICA else actor.describe).remote(): (role, actor)
         for (role, _), actor in find_members(plan, members).items()
     }
-    slot = 0
+    answered_below = 0
     answering = []
-    for ref in wait_for_all(list(asked), _STOP_SERVING_TIMEOUT_S):
+    for ref in wait_for_all(list(member_of), _STOP_SERVING_TIMEOUT_S):
+        role, actor = member_of[ref]
         with contextlib.suppress(ray.exceptions.RayError):  # It has died.
             answer = ray.get(ref)
-            (role, actor) = asked[ref]
-            slot = max(slot, answer) if role is Role.REPLICA else slot
             answering.append(actor)
-    if len(wait_for_all([actor.save.remote(slot) for actor in answering], _SAVE_TIMEOUT_S)) < len(answering):
+            if role is Role.REPLICA:
+                answered_below = max(answered_below, answer)
+    finished = wait_for_all([actor.save.remote(answered_below) for actor in answering], _SAVE_TIMEOUT_S)
+    if len(finished) < len(answering):
         logger.warning("%r stops before all replicas have a last snapshot; a restart replays their logs", plan.name)
 
 
@@ -158,8 +165,14 @@ def delete_temp_data(plan: Plan) -> None:
 
     This waits only briefly for members that do not answer.
     """
-    members = [] if plan.config.storage else sorted(running_members(plan))
-    found = find_members(plan, (member for member in members if member[0] is not Role.REGISTRY)).values()
+    if plan.config.storage:
+        return
+    actors = find_members(plan, sorted(_members_with_data(plan))).values()
     # All stop first: a member that still runs would take the loss of its files for a fault of the disk.
-    wait_for_all([actor.stop.remote() for actor in found], DESCRIBE_TIMEOUT_S)
-    wait_for_all([actor.delete_temp_data.remote(of_all=True) for actor in found], DESCRIBE_TIMEOUT_S)
+    wait_for_all([actor.stop.remote() for actor in actors], DESCRIBE_TIMEOUT_S)
+    wait_for_all([actor.delete_temp_data.remote(of_all=True) for actor in actors], DESCRIBE_TIMEOUT_S)
+
+
+def _members_with_data(plan: Plan) -> list[tuple[Role, int]]:
+    """Return the acceptors and replicas that have actors."""
+    return [(role, index) for role, index in running_members(plan) if role is not Role.REGISTRY]

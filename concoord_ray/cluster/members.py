@@ -32,9 +32,7 @@ from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.reconciler import create_reconciler
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
-from concoord_ray.errors import (
-    ConfigurationError,
-)
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role, View
@@ -68,7 +66,7 @@ def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
         try:
             while missing_nodes(config, size):
                 if time.monotonic() > until_s:
-                    raise _unplaced(name, config)
+                    raise _unplaced_error(name, config)
                 time.sleep(_LOOK_AGAIN_S)
         finally:
             ray.util.remove_placement_group(request)
@@ -81,9 +79,11 @@ def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
     """
     old = gcs.find_layout(plan)
     nodes = ray_nodes.find_nodes(full)
-    waiting = {index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full} if full else set()
-    lost = {index for index, node in old.nodes.items() if node not in nodes}
-    gcs.change_layout(plan, old, placement.assign_nodes(old.at(dict.fromkeys(waiting | lost, "")), nodes, plan.config))
+    homeless = {index for index, node in old.nodes.items() if node not in nodes}
+    if full:
+        homeless.update(index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full)
+    new = placement.assign_nodes(old.at(dict.fromkeys(homeless, "")), nodes, plan.config)
+    gcs.change_layout(plan, old, new)  # If another process has been first, its layout is used.
     layout = gcs.find_layout(plan)
     if environment.is_inheritable(plan):
         apply_layout.realize(plan, layout, create_reconciler)
@@ -116,13 +116,13 @@ def build(
     """
     run = gcs.find_run(plan)
     if run is None or run.phase is Phase.ENDING:
-        raise _stopped(plan)
+        raise _stopped_error(plan)
     state = None
     try:
         if not plan.is_first and saved is None and run.view is None:
             _await_recovery(plan, until_s)
         else:
-            state = _build(plan, until_s, saved, progress, claim, start_timeout_s)
+            state = _start_and_decide_view(plan, until_s, saved, progress, claim, start_timeout_s)
         environment.reconciler_of(plan, until_s)
     except BaseException:
         if not gcs.is_active(plan):  # The process that stopped the run may have missed our newest actors.
@@ -130,30 +130,31 @@ def build(
         raise
     if not gcs.mark_running(plan):
         destroy(plan)
-        raise _stopped(plan)
+        raise _stopped_error(plan)
     return state
 
 
 def await_members(plan: Plan, until_s: float) -> list[MemberReport]:
     """Start the missing actors of a guest, and return their reports once all answer. Raises ConfigurationError."""
     environment.learn_about_autoscaler(plan, until_s)
-    return list(_first_reports(plan, until_s).values())
+    return list(_await_first_reports(plan, until_s).values())
 
 
-def _stopped(plan: Plan) -> ConfigurationError:
+def _stopped_error(plan: Plan) -> ConfigurationError:
     return ConfigurationError(
         f"The ensemble {plan.name!r} was stopped while it was starting, or the process that started it has given up. "
         f"Call concoord.init({plan.name!r}) to start it again."
     )
 
 
-def _build(
+def _start_and_decide_view(
     plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer, start_timeout_s: float
 ) -> Restored | None:
+    """Start the members, give them the saved state, claim the archive, and decide the first view, in this order."""
     if gcs.find_view(plan) is not None:  # Its members serve as soon as they start.
         claim(None, ())
     environment.learn_about_autoscaler(plan, until_s)
-    reports = _first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
+    reports = _await_first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
     size = gcs.find_layout(plan).size
     members = gcs.members_of(plan)
     state = None if saved is None else restore_state(plan, saved, until_s, progress)
@@ -163,8 +164,10 @@ def _build(
         if state is not None:
             member_requests.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
         claim(state, reports.values())
-        acceptors = tuple(reports[key].member for key in members if key[0] is Role.ACCEPTOR)
-        view = gcs.propose_view(plan, View(0, acceptors, tuple(range(size.replicas)), first_slot))
+        acceptors = tuple(reports[role, index].member for role, index in members if role is Role.ACCEPTOR)
+        view = gcs.propose_view(
+            plan, View(epoch=0, acceptors=acceptors, replicas=tuple(range(size.replicas)), first_slot=first_slot)
+        )
         member_requests.announce_view(plan, members)
     if state is not None and view.first_slot != first_slot:
         raise ConfigurationError(
@@ -217,9 +220,9 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
     if plan.config.storage and following is None:
         member_requests.save_storage(plan)
     member_requests.delete_temp_data(plan)
-    names = {plan.actor_name(*gateway) for gateway in named_actors.gateways_of(plan)}
+    gateway_names = {plan.actor_name(*gateway) for gateway in named_actors.gateways_of(plan)}
     for actor_name in sorted(named_actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
-        if actor_name not in names:
+        if actor_name not in gateway_names:
             named_actors.kill(actor_name)
     for group in placement_groups.all_groups_of(plan):
         ray.util.remove_placement_group(group)
@@ -248,7 +251,7 @@ def sweep(name: str) -> None:
     either again. Actors and placement groups are listed before the records are read. So anything listed that does not
     belong to these two belongs to an ended run.
     """
-    found = named_actors.all_names(name)
+    actor_names = named_actors.all_names(name)
     groups = placement_groups.group_names(name)
     beside = gcs.find_beside(name)
     current = gcs.find_plan(name)
@@ -257,10 +260,11 @@ def sweep(name: str) -> None:
         kept.append(beside.plan)
     elif beside is not None:  # The ensemble was stopped during a restart.
         gcs.replace_beside(name, beside, None)
-    for actor_name in found:
+    for actor_name in actor_names:
         if not any(plan.has_actor(actor_name) for plan in kept):
             named_actors.kill(actor_name)
-    for group in placement_groups.find_groups(g for g in groups if not any(plan.has_group(g) for plan in kept)):
+    stale_names = [group_name for group_name in groups if not any(plan.has_group(group_name) for plan in kept)]
+    for group in placement_groups.find_groups(stale_names):
         ray.util.remove_placement_group(group)
 
 
@@ -270,33 +274,36 @@ def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
     Gateways of lost nodes are not waited for.
     """
     nodes = ray_nodes.alive_nodes()
-    gateways = named_actors.find_members(
-        plan, (each for each in named_actors.gateways_of(plan) if each[1] in nodes)
-    ).values()
-    leaving = {each.leave.remote("" if following is None else following.ensemble): each for each in gateways}
-    return [leaving[ref] for ref in member_requests.wait_for_all(list(leaving), _LEAVE_TIMEOUT_S)]
+    on_live_nodes = [(role, node_id) for role, node_id in named_actors.gateways_of(plan) if node_id in nodes]
+    gateways = named_actors.find_members(plan, on_live_nodes).values()
+    next_ensemble = "" if following is None else following.ensemble
+    gateway_of = {gateway.leave.remote(next_ensemble): gateway for gateway in gateways}
+    return [gateway_of[ref] for ref in member_requests.wait_for_all(list(gateway_of), _LEAVE_TIMEOUT_S)]
 
 
-def _unplaced(name: str, config: Config) -> ConfigurationError:
+def _unplaced_error(name: str, config: Config) -> ConfigurationError:
     if config.placement == "STRICT_SPREAD":
-        why = "it needs a node for each acceptor and replica. Add nodes, or use placement='SPREAD'."
+        reason = "it needs a node for each acceptor and replica. Add nodes, or use placement='SPREAD'."
     else:
-        why = "no node has memory left for them, by Ray's accounting. 'ray status' shows the usage."
-    conditions = [f"match label_selector={config.label_selector}"] if config.label_selector else []
-    conditions += [f"have the label {config.failure_domain!r} (failure_domain)"] if config.failure_domain else []
+        reason = "no node has memory left for them, by Ray's accounting. 'ray status' shows the usage."
     nodes = ray_nodes.find_nodes().values()
-    conditions += ["not be drained"] if any(node.is_draining for node in nodes) else []
+    conditions = []
+    if config.label_selector:
+        conditions.append(f"match label_selector={config.label_selector}")
+    if config.failure_domain:
+        conditions.append(f"have the label {config.failure_domain!r} (failure_domain)")
+    if any(node.is_draining for node in nodes):
+        conditions.append("not be drained")
     if conditions:
-        fitting = sum(node.fits(config) for node in nodes)
-        why = f"nodes must {' and '.join(conditions)}; {fitting} of {len(nodes)} do" + (
-            f", and {why}" if fitting else "."
-        )
+        n_fitting = sum(node.fits(config) for node in nodes)
+        demand = f"nodes must {' and '.join(conditions)}; {n_fitting} of {len(nodes)} do"
+        reason = f"{demand}, and {reason}" if n_fitting else f"{demand}."
     return ConfigurationError(
-        f"Ray could not place all members of the ensemble {name!r} with placement={config.placement}: {why}"
+        f"Ray could not place all members of the ensemble {name!r} with placement={config.placement}: {reason}"
     )
 
 
-def _first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberReport]:
+def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberReport]:
     """Start the members, retrying those that fail to start, and return the first report of each member.
 
     An ensemble that has a view starts without members that have no node, or a broken disk; these join later. If
@@ -306,18 +313,18 @@ def _first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberR
     patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
     while True:
         layout = start_members(plan, full, until_s)
-        is_new = gcs.find_view(plan) is None
-        members = [member for member in layout.members(plan.config) if is_new or layout.nodes[member[1]]]
+        members = layout.members(plan.config)
+        if gcs.find_view(plan) is not None:
+            members = [(role, index) for role, index in members if layout.nodes[index]]
         reports, faults = member_requests.describe(plan, members)
-        missing = [key for key in members if key not in reports]
+        missing = [member for member in members if member not in reports]
         if not missing:
             return reports
         if not gcs.is_active(plan):
-            raise _stopped(plan)
-        names = ", ".join(f"{role} {index}" for role, index in missing)
-        if all(key in faults for key in missing):
-            text = _with_reasons({key: faults[key] for key in missing})
-            if gcs.find_view(plan) is None:
+            raise _stopped_error(plan)
+        if all(member in faults for member in missing):  # All have answered, so waiting would not help.
+            text = _with_reasons({member: faults[member] for member in missing})
+            if gcs.find_view(plan) is None:  # The first view names every acceptor.
                 raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {text}")
             check_disks(plan, members, faults)
             logger.warning("%r starts without %s", plan.name, text)
@@ -326,20 +333,27 @@ def _first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberR
             full.update(layout.nodes[index] for index in apply_layout.find_unplaced(plan, layout))
             patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
         if time.monotonic() > until_s:
-            if apply_layout.find_unplaced(plan, layout) or not all(layout.nodes.values()):
-                raise _unplaced(plan.name, plan.config)
-            raise ConfigurationError(
-                f"{names} of the ensemble {plan.name!r} did not start in time. Ray's log of the actors (ray logs "
-                f"actor) says why; is concoord_ray installed on every node?"
-            )
+            raise _timeout_error(plan, layout, missing)
         time.sleep(_LOOK_AGAIN_S)
+
+
+def _timeout_error(plan: Plan, layout: Layout, missing: Sequence[named_actors.Key]) -> ConfigurationError:
+    if apply_layout.find_unplaced(plan, layout) or not all(layout.nodes.values()):
+        return _unplaced_error(plan.name, plan.config)
+    names = ", ".join(f"{role} {index}" for role, index in missing)
+    return ConfigurationError(
+        f"{names} of the ensemble {plan.name!r} did not start in time. Ray's log of the actors (ray logs "
+        f"actor) says why; is concoord_ray installed on every node?"
+    )
 
 
 def check_disks(plan: Plan, members: Sequence[named_actors.Key], faults: Mapping[named_actors.Key, str]) -> None:
     """Raise ConfigurationError if the members without ``faults`` include no replica, or no majority of acceptors."""
-    sound = Counter(member[0] for member in members if member not in faults)
-    faulty = Counter(member[0] for member in members if member in faults)
-    if 0 < faulty[Role.ACCEPTOR] >= sound[Role.ACCEPTOR] or (faulty[Role.REPLICA] and not sound[Role.REPLICA]):
+    sound = Counter(role for role, index in members if (role, index) not in faults)
+    faulty = Counter(role for role, index in members if (role, index) in faults)
+    lacks_majority = faulty[Role.ACCEPTOR] > 0 and faulty[Role.ACCEPTOR] >= sound[Role.ACCEPTOR]
+    lacks_replica = faulty[Role.REPLICA] > 0 and sound[Role.REPLICA] == 0
+    if lacks_majority or lacks_replica:
         raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {_with_reasons(faults)}")
 
 
@@ -356,5 +370,5 @@ def is_cluster_ending(config: Config) -> bool:
     if not config.archive:
         return False
     nodes = ray_nodes.find_nodes()
-    is_head_going = any(nodes[each].is_head for each in draining_nodes() & nodes.keys())
+    is_head_going = any(nodes[node_id].is_head for node_id in draining_nodes() & nodes.keys())
     return placement.is_last_drain(nodes, config) or (is_head_going and is_gcs_in_memory())

@@ -29,7 +29,8 @@ def find_actor(actor_name: str) -> Any:
 
 def find_members(plan: Plan, members: Iterable[_K]) -> dict[_K, Any]:
     """Return the actors of these members, without those that are not created yet, or gone for good."""
-    return {member: actor for member in members if (actor := find_actor(plan.actor_name(*member))) is not None}
+    actors = {member: find_actor(plan.actor_name(*member)) for member in members}
+    return {member: actor for member, actor in actors.items() if actor is not None}
 
 
 def running_members(plan: Plan) -> list[tuple[Role, int]]:
@@ -51,10 +52,12 @@ def actor_names(plan: Plan) -> list[str]:
 
 def all_names(name: str) -> list[str]:
     """Return the actor names of every run of every ensemble with this name."""
-    found = ray.util.list_named_actors(all_namespaces=True)
-    return [a["name"] for a in found if a["namespace"] == NAMESPACE and a["name"].startswith(f"{name}:")]
+    actors = ray.util.list_named_actors(all_namespaces=True)
+    names = [actor["name"] for actor in actors if actor["namespace"] == NAMESPACE]
+    return [actor_name for actor_name in names if actor_name.startswith(f"{name}:")]
 
 
+#: The names of the actors that ``kill`` skips in this process.
 _spared: set[str] = set()
 
 

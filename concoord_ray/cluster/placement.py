@@ -1,9 +1,9 @@
 """Decide where members run: a pure function from what is observed to the next single step (``next_step``).
 
-Members have **ordinals**, as the pods of a StatefulSet do. The acceptor, replica and registry of one have the same
-index and share a node. They **move** in three steps: successors with a higher index start on the other node; the leader
-takes the successors into the view once they have caught up (``paxos.membership``); the old members are stopped when no
-replica needs them. So a move adds before it removes, and a new reconciler can continue it from the ``Layout`` alone.
+The members of one ordinal (``layout``) **move** in three steps: successors with a higher index start on the other node;
+the leader takes the successors into the view once they have caught up (``paxos.membership``); the old members are
+stopped when no replica needs them. So a move adds before it removes, and a new reconciler can continue it from the
+``Layout`` alone.
 
 A node with members never scales down. So under an autoscaler the members stay on the head, unless the user has asked
 for more or the cluster can outlive its head (``saves_nodes``).
@@ -37,6 +37,7 @@ from concoord_ray.paxos.messages import SUCCESSOR_STEP, Role, View, ordinal_of
 from concoord_ray.roles.member_directory import Directory, MemberReport
 
 _MARKET_LABEL = "ray.io/market-type"
+_NO_VIEW = View(epoch=-1, acceptors=(), replicas=())
 
 
 class Node(msgspec.Struct, frozen=True):
@@ -92,13 +93,15 @@ def usable_nodes(nodes: Mapping[str, Node], config: Config) -> list[Node]:
 def is_last_drain(nodes: Mapping[str, Node], config: Config) -> bool:
     """Return whether all nodes that may get members are being drained, so that the members have nowhere to go."""
     undrained = {node.id: replace(node, is_draining=False) for node in nodes.values()}
-    return {nodes[node.id].is_draining for node in usable_nodes(undrained, config)} == {True}
+    usable = usable_nodes(undrained, config)
+    return bool(usable) and all(nodes[node.id].is_draining for node in usable)
 
 
 def matches(value: str | None, term: str) -> bool:
     """Return whether a label's value fits a term of Ray's label selectors: ``a``, ``!a``, ``in(a,b)``, ``!in(a,b)``."""
     listed = term.removeprefix("!").removeprefix("in(").removesuffix(")")
-    return (value in [each.strip() for each in listed.split(",")]) != term.startswith("!")
+    is_listed = value in [choice.strip() for choice in listed.split(",")]
+    return not is_listed if term.startswith("!") else is_listed
 
 
 class Tolerance(NamedTuple):
@@ -109,13 +112,22 @@ class Tolerance(NamedTuple):
 
 
 def _tolerance(members: Collection[tuple[Role, Node]], quorum: int, config: Config) -> Tolerance:
-    def losses(places: list[tuple[Role, str]]) -> int:
-        votes = sorted(Counter(place for role, place in places if role is Role.ACCEPTOR).values(), reverse=True)
-        majorities = sum(sum(votes[lost:]) >= quorum for lost in range(len(votes)))
-        return min(majorities, len({place for role, place in places if role is Role.REPLICA})) - 1
+    return Tolerance(
+        nodes=_tolerated_losses([(role, node.id) for role, node in members], quorum),
+        domains=_tolerated_losses([(role, node.domain(config)) for role, node in members], quorum),
+    )
 
-    by_node = losses([(role, node.id) for role, node in members])
-    return Tolerance(by_node, losses([(role, node.domain(config)) for role, node in members]))
+
+def _tolerated_losses(members: Collection[tuple[Role, str]], quorum: int) -> int:
+    """Return how many places may be lost, in the worst case, so that a quorum of acceptors and a replica remain.
+
+    ``members`` has the role and the place of each member. A place is a node or a failure domain.
+    """
+    acceptors_by_place = Counter(place for role, place in members if role is Role.ACCEPTOR)
+    fullest_first = sorted(acceptors_by_place.values(), reverse=True)
+    keeping_quorum = [n_lost for n_lost in range(len(fullest_first)) if sum(fullest_first[n_lost:]) >= quorum]
+    places_of_replicas = {place for role, place in members if role is Role.REPLICA}
+    return min(max(keeping_quorum, default=-1), len(places_of_replicas) - 1)
 
 
 @dataclass(frozen=True)
@@ -136,18 +148,21 @@ class Observed:
     @cached_property
     def replicas(self) -> dict[int, MemberReport]:
         """The reports of replicas, by index."""
-        return {each.member.index: each for each in self.reports.values() if each.member.role is Role.REPLICA}
+        return {report.member.index: report for report in self.reports.values() if report.member.role is Role.REPLICA}
 
     @cached_property
     def view(self) -> View:
         """The newest view that a replica has entered; an empty view if no replica reports one."""
         views = [report.view for report in self.replicas.values() if report.view is not None]
-        return max(views, key=lambda view: view.epoch, default=View(-1, (), ()))
+        return max(views, key=lambda view: view.epoch, default=_NO_VIEW)
 
     @cached_property
     def leader(self) -> int | None:
         """The index of the replica that leads in the newest view, or None if no replica does."""
-        return next((index for index, each in self.replicas.items() if each.is_leader and each.view == self.view), None)
+        for index, report in self.replicas.items():
+            if report.is_leader and report.view == self.view:
+                return index
+        return None
 
     @property
     def stays_on_head(self) -> bool:
@@ -170,8 +185,11 @@ class Observed:
         if report is None or report.stopped or self.node_of(index) is None:
             return False
         if role is Role.REPLICA:
-            has_begun = any(each.applied_slot for each in self.replicas.values())
-            if report.view != self.view or report.applied_slot < max(self.view.first_slot, has_begun):
+            # The first view begins at slot 0, which an empty replica has reached too. So once any replica has executed
+            # a slot, this one must have.
+            has_any_executed = any(other.applied_slot for other in self.replicas.values())
+            least_slot = max(self.view.first_slot, 1 if has_any_executed else 0)
+            if report.view != self.view or report.applied_slot < least_slot:
                 return False
         return role is Role.REGISTRY or self.view.has(report.member)
 
@@ -185,28 +203,33 @@ class Observed:
         head = sole_node(self.nodes, self.config)
         if node is None or node == head:
             return False
-        return not node.fits(self.config) or (head is not None and not head.is_draining)
+        belongs_on_head = head is not None and not head.is_draining
+        return belongs_on_head or not node.fits(self.config)
 
     def tolerance(self, *, after_drains: bool = False) -> Tolerance:
         """Return how many nodes and domains may be lost, counting only the members that serve."""
-        members = [
-            (role, node)
-            for role, index in self.layout.members(self.config)
-            if self.serves(role, index) and (node := self.node_of(index)) and not (after_drains and node.is_draining)
-        ]
+        members = []
+        for role, index in self.layout.members(self.config):
+            node = self.node_of(index)
+            if node is None or (after_drains and node.is_draining):
+                continue
+            if self.serves(role, index):
+                members.append((role, node))
         return _tolerance(members, self.view.quorum, self.config)
 
 
 def observed_in(directory: Directory) -> Observed:
     """Build an ``Observed`` from a directory, for a process in another cluster. It lists only nodes with members."""
-    found = [each for each in directory.members if each.member.role is not Role.GATEWAY]
-    view = directory.newest_view() or View(-1, (), ())
-    indices = (*view.replicas, *(each.index for each in view.acceptors))
-    nodes = dict.fromkeys(indices, "") | {each.member.index: each.node_id for each in found}
-    config = Config(registries=1 + max(map(ordinal_of, directory.registries()), default=0))
-    reports: dict[tuple[Role, int | str], MemberReport] = {(r.member.role, r.member.index): r for r in found}
-    layout = Layout(Size(len(view.acceptors), len(view.replicas)), nodes)
-    return Observed(config, layout, {each.node_id: Node(each.node_id) for each in found}, reports)
+    reports = [report for report in directory.members if report.member.role is not Role.GATEWAY]
+    view = directory.newest_view() or _NO_VIEW
+    indices = (*view.replicas, *(acceptor.index for acceptor in view.acceptors))
+    node_ids = dict.fromkeys(indices, "") | {report.member.index: report.node_id for report in reports}
+    return Observed(
+        config=Config(registries=1 + max(map(ordinal_of, directory.registries()), default=0)),
+        layout=Layout(Size(len(view.acceptors), len(view.replicas)), node_ids),
+        nodes={report.node_id: Node(report.node_id) for report in reports},
+        reports={(report.member.role, report.member.index): report for report in reports},
+    )
 
 
 class NewLayout(NamedTuple):
@@ -245,30 +268,38 @@ def _cost(index: int, node: Node, layout: Layout, nodes: Mapping[str, Node], con
     node is a spot instance, and whether it has GPUs.
     """
     ordinal = ordinal_of(index)
-    others = {ordinal_of(i): nodes[layout.nodes[i]] for i in layout.newest if layout.nodes[i] in nodes}
+    others = {ordinal_of(other): nodes[layout.nodes[other]] for other in layout.newest if layout.nodes[other] in nodes}
     others.pop(ordinal, None)
     shared = []
-    for count in (*layout.size, config.registries):
-        peers = [other for at, other in others.items() if max(at, ordinal) < count]
-        shared.append(sum(other.id == node.id for other in peers))
-        shared.append(sum(other.domain(config) == node.domain(config) for other in peers))
-    sign = -1 if config.placement.endswith("PACK") or saves_nodes(nodes, config) else 1
-    return (*(sign * each for each in shared), node.labels.get(_MARKET_LABEL, "").lower() == "spot", node.has_gpus)
+    for n_members in (layout.size.acceptors, layout.size.replicas, config.registries):
+        # The nodes of the other members with this role, if this ordinal has the role at all.
+        peers = [peer for peer_ordinal, peer in others.items() if max(peer_ordinal, ordinal) < n_members]
+        shared.append(sum(peer.id == node.id for peer in peers))
+        shared.append(sum(peer.domain(config) == node.domain(config) for peer in peers))
+    if config.placement.endswith("PACK") or saves_nodes(nodes, config):  # Sharing is wanted then.
+        shared = [-count for count in shared]
+    is_spot = node.labels.get(_MARKET_LABEL, "").lower() == "spot"
+    return (*shared, is_spot, node.has_gpus)
 
 
 def _candidates(index: int, layout: Layout, nodes: Mapping[str, Node], config: Config) -> list[Node]:
     """Return the nodes on which the members with this index may be placed, best node first."""
-    taken = {node for other, node in layout.nodes.items() if ordinal_of(other) != ordinal_of(index)}
-    is_strict = config.placement == "STRICT_SPREAD"
-    fitting = [node for node in usable_nodes(nodes, config) if not (is_strict and node.id in taken)]
-    return sorted(fitting, key=lambda n: (n.has_failed, _cost(index, n, layout, nodes, config), n.is_head, n.id))
+    fitting = usable_nodes(nodes, config)
+    if config.placement == "STRICT_SPREAD":
+        taken = {node_id for other, node_id in layout.nodes.items() if ordinal_of(other) != ordinal_of(index)}
+        fitting = [node for node in fitting if node.id not in taken]
+    return sorted(
+        fitting, key=lambda node: (node.has_failed, _cost(index, node, layout, nodes, config), node.is_head, node.id)
+    )
 
 
 def assign_nodes(layout: Layout, nodes: Mapping[str, Node], config: Config, preferred: str = "") -> Layout:
     """Return a copy of the layout in which members without a node get the best available node, if any fits."""
     for index in layout.newest:
-        if not layout.nodes[index] and (found := [node.id for node in _candidates(index, layout, nodes, config)]):
-            layout = layout.at({index: preferred if preferred in found else found[0]})
+        if layout.nodes[index]:
+            continue
+        if best_first := [node.id for node in _candidates(index, layout, nodes, config)]:
+            layout = layout.at({index: preferred if preferred in best_first else best_first[0]})
     return layout
 
 
@@ -289,6 +320,7 @@ def find_stranded(seen: Observed) -> list[int]:
 
 
 def _return_to_data(seen: Observed) -> NewLayout | None:
+    """Restart members on the nodes that have their data, if there can be no leader otherwise."""
     if seen.leader is not None or not seen.homes:
         return None
     text = ", ".join(f"members {index} on node {node:.8}" for index, node in seen.homes.items())
@@ -300,23 +332,34 @@ def _restart_lost(seen: Observed) -> NewLayout | None:
     old = seen.layout
     lost = {index: "" for index, node in old.nodes.items() if node not in seen.nodes}
     new = assign_nodes(old.at(lost), seen.nodes, seen.config)
-    for index in new.newest if seen.leader is None else ():
-        # Only replicas of the view can lead. So if such a replica was lost during its move, restart it on its
-        # successor's node. It gets the state from that successor.
-        needed = [each for each in new.predecessors(index) if each in seen.view.replicas and not new.nodes[each]]
-        new = new.at(dict.fromkeys(needed, "" if seen.must_leave(index) else new.nodes[index]))
-    texts = [
-        (f"restarting members {index} on node {node:.8}" if node else f"members {index} have no node")
-        + (f": node {old.nodes[index]:.8} is lost" if old.nodes[index] else "")
-        for index, node in new.nodes.items()
-        if node != old.nodes[index]
+    if seen.leader is None:
+        new = _with_lost_predecessors(new, seen)
+    changes = [
+        _restart_text(index, old.nodes[index], node) for index, node in new.nodes.items() if node != old.nodes[index]
     ]
-    return NewLayout(new, "; ".join(texts)) if texts else None
+    return NewLayout(new, "; ".join(changes)) if changes else None
 
 
-def _move(layout: Layout, index: int, to: Node, why: str) -> NewLayout:
+def _with_lost_predecessors(layout: Layout, seen: Observed) -> Layout:
+    """Put each replica of the view that was lost during its move on its successor's node.
+
+    Only replicas of the view can lead. The restarted one gets the state from that successor.
+    """
+    for index in layout.newest:
+        if not seen.must_leave(index):
+            lost = [old for old in layout.predecessors(index) if old in seen.view.replicas and not layout.nodes[old]]
+            layout = layout.at(dict.fromkeys(lost, layout.nodes[index]))
+    return layout
+
+
+def _restart_text(index: int, old_node: str, new_node: str) -> str:
+    text = f"restarting members {index} on node {new_node:.8}" if new_node else f"members {index} have no node"
+    return f"{text}: node {old_node:.8} is lost" if old_node else text
+
+
+def _move(layout: Layout, index: int, to: Node, reason: str) -> NewLayout:
     successor = index + SUCCESSOR_STEP
-    text = f"moving members {index} from node {layout.nodes[index]:.8} to node {to.id:.8}, as {successor}: {why}"
+    text = f"moving members {index} from node {layout.nodes[index]:.8} to node {to.id:.8}, as {successor}: {reason}"
     return NewLayout(layout.at({successor: to.id}), text)
 
 
@@ -328,17 +371,24 @@ def _evacuate(seen: Observed) -> NewLayout | None:
     layout = seen.layout
     for index in layout.newest:
         node = seen.node_of(index)
-        if node is None or not (seen.must_leave(index) or index in seen.failing):
+        if node is None:
             continue
-        for to in _candidates(index, layout, seen.nodes, seen.config):
-            if seen.must_leave(index):
-                why = "they keep the node from scaling down" if seen.stays_on_head else "the node does not fit"
-                return _move(layout, index, to, "the node is drained" if node.is_draining else why)
-            # Some members with this index may still work. So move them only if that does not lower the tolerance.
-            moved = planned_tolerance(layout.at({index: to.id}), seen.nodes, seen.config)
-            if to != node and not to.has_failed and _is_as_safe(moved, seen.tolerance()):
-                return _move(layout, index, to, "they do not answer there")
+        if seen.must_leave(index):
+            if candidates := _candidates(index, layout, seen.nodes, seen.config):
+                return _move(layout, index, candidates[0], _reason_to_leave(seen, node))
+        elif index in seen.failing:
+            for to in _candidates(index, layout, seen.nodes, seen.config):
+                # Some members with this index may still work. So move them only if that does not lower the tolerance.
+                after_move = planned_tolerance(layout.at({index: to.id}), seen.nodes, seen.config)
+                if to != node and not to.has_failed and _is_as_safe(after_move, seen.tolerance()):
+                    return _move(layout, index, to, "they do not answer there")
     return None
+
+
+def _reason_to_leave(seen: Observed, node: Node) -> str:
+    if node.is_draining:
+        return "the node is drained"
+    return "they keep the node from scaling down" if seen.stays_on_head else "the node does not fit"
 
 
 def _is_as_safe(new: Tolerance, old: Tolerance) -> bool:
@@ -352,14 +402,16 @@ def _retire(seen: Observed) -> NewLayout | None:
     """
     view = seen.view
     answering = [index for index in view.replicas if index in seen.replicas]
-    saved = sum(seen.replicas[index].durable_slot >= view.first_slot for index in answering)
-    if saved < min(COPIES, len(view.replicas)):
+    n_saved = sum(seen.replicas[index].durable_slot >= view.first_slot for index in answering)
+    if n_saved < min(COPIES, len(view.replicas)):
         return None
-    if all(seen.serves(Role.REPLICA, index) for index in answering):
-        for index, node in seen.layout.nodes.items():
-            if (old := seen.layout.predecessors(index)) and seen.all_serve(index):
-                text = f"members {index} serve on node {node:.8}; stopping members {', '.join(map(str, old))}"
-                return NewLayout(seen.layout.without(old), text)
+    if not all(seen.serves(Role.REPLICA, index) for index in answering):
+        return None
+    for index, node in seen.layout.nodes.items():
+        old = seen.layout.predecessors(index)
+        if old and seen.all_serve(index):
+            text = f"members {index} serve on node {node:.8}; stopping members {', '.join(map(str, old))}"
+            return NewLayout(seen.layout.without(old), text)
     return None
 
 
@@ -370,20 +422,27 @@ def _resize(seen: Observed) -> NewLayout | PendingResize | None:
     has that size.
     """
     layout = seen.layout
-    config = seen.config
     view = seen.view
     request = layout.request or PendingResize()
     wanted = layout.wanted
-    both = Size(*map(max, layout.size, wanted or layout.size, (request.acceptors or 1, request.replicas or 1)))
-    if both != layout.size:
-        grown = assign_nodes(layout.sized(both, config), seen.nodes, config, request.node)
-        return NewLayout(grown, f"growing to acceptors {both.acceptors}, replicas {both.replicas}")
-    if layout.request is not None or (wanted is None and (len(view.acceptors), len(view.replicas)) != layout.size):
+
+    sizes = [layout.size, wanted or layout.size, Size(request.acceptors or 1, request.replicas or 1)]
+    largest = Size(max(size.acceptors for size in sizes), max(size.replicas for size in sizes))
+    if largest != layout.size:
+        grown = assign_nodes(layout.sized(largest, seen.config), seen.nodes, seen.config, request.node)
+        return NewLayout(grown, f"growing to acceptors {largest.acceptors}, replicas {largest.replicas}")
+
+    # After a start from disks only the log knows the size. A request that changes nothing finds it out.
+    is_size_in_doubt = wanted is None and Size(len(view.acceptors), len(view.replicas)) != layout.size
+    if layout.request is not None or is_size_in_doubt:
         return request
+
     if wanted is not None and layout.resized_slot is not None:
-        standings = [(each.view, each.durable_slot) for index, each in seen.replicas.items() if index in view.replicas]
+        standings = [
+            (report.view, report.durable_slot) for index, report in seen.replicas.items() if index in view.replicas
+        ]
         if is_reached(wanted, layout.resized_slot, standings):
-            done = replace(layout.sized(wanted, config), resized_slot=None)
+            done = replace(layout.sized(wanted, seen.config), resized_slot=None)
             return NewLayout(done, f"resized to acceptors {wanted.acceptors}, replicas {wanted.replicas}")
     return None
 
@@ -393,18 +452,24 @@ def _hand_over(seen: Observed, leader: int) -> HandOver | None:
 
     If no other replica can take over, the leader's successor becomes the leader in the next view.
     """
-    staying = [index for index in seen.layout.newest if not seen.must_leave(index) and seen.serves(Role.REPLICA, index)]
-    if not staying or (leader in seen.layout.newest and not seen.must_leave(leader)):
+    staying = [index for index in seen.layout.newest if not seen.must_leave(index)]
+    able = [index for index in staying if seen.serves(Role.REPLICA, index)]
+    if leader in staying or not able:
         return None
-    return HandOver(leader, max(staying, key=lambda index: seen.replicas[index].applied_slot))
+    return HandOver(leader, max(able, key=lambda index: seen.replicas[index].applied_slot))
 
 
 def _spread(seen: Observed) -> NewLayout | None:
+    """Begin a move that only makes the ensemble safer. That waits until all members serve, and nothing else changes."""
     layout = seen.layout
-    is_quiet = not layout.is_resizing and len(layout.nodes) == len(layout.newest)
-    if is_quiet and all(map(seen.all_serve, layout.nodes)) and (move := best_move(seen, layout)):
-        return _move(layout, *move, "they are safer there")
-    return None
+    is_moving = len(layout.nodes) > len(layout.newest)
+    if layout.is_resizing or is_moving or not all(map(seen.all_serve, layout.nodes)):
+        return None
+    move = best_move(seen, layout)
+    if move is None:
+        return None
+    index, to = move
+    return _move(layout, index, to, "they are safer there")
 
 
 def best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
@@ -414,18 +479,18 @@ def best_move(seen: Observed, layout: Layout) -> tuple[int, Node] | None:
     """
     nodes = seen.nodes
     config = seen.config
-    moves = []
-    now = planned_tolerance(layout, nodes, config)
+    tolerance = planned_tolerance(layout, nodes, config)
+    moves_by_merit = {}
     for index in layout.newest:
         if layout.nodes[index] not in nodes:
             continue
-        cost = _cost(index, nodes[layout.nodes[index]], layout, nodes, config)
+        old_cost = _cost(index, nodes[layout.nodes[index]], layout, nodes, config)
         for to in _candidates(index, layout, nodes, config):
-            new = _cost(index, to, layout, nodes, config)
-            if to.has_failed or new >= cost:
+            new_cost = _cost(index, to, layout, nodes, config)
+            if to.has_failed or new_cost >= old_cost:  # The later candidates are no better.
                 break
-            if _is_as_safe(planned_tolerance(layout.at({index: to.id}), nodes, config), now):
-                gain = [a - b for a, b in zip(cost, new, strict=True)]
-                moves.append((gain, index != seen.leader, ordinal_of(index), index, to))
+            if _is_as_safe(planned_tolerance(layout.at({index: to.id}), nodes, config), tolerance):
+                gain = tuple(old - new for old, new in zip(old_cost, new_cost, strict=True))
+                moves_by_merit[gain, index != seen.leader, ordinal_of(index)] = index, to
                 break
-    return max(moves)[-2:] if moves else None
+    return moves_by_merit[max(moves_by_merit)] if moves_by_merit else None

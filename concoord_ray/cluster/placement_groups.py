@@ -39,8 +39,8 @@ def request_nodes(config: Config, count: int, besides: Collection[str], name: st
     """
     others = {NODE_LABEL: f"!in({','.join(sorted(besides))})"} if besides else {}
     selectors = [others | config.label_selector] * count
-    made: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
-    return made
+    request: PlacementGroup = placement_group([_BUNDLE] * count, "STRICT_SPREAD", name, bundle_label_selector=selectors)
+    return request
 
 
 def all_groups_of(plan: Plan) -> list[PlacementGroup]:
@@ -50,23 +50,21 @@ def all_groups_of(plan: Plan) -> list[PlacementGroup]:
 
 def group_names(name: str) -> list[str]:
     """Return the names of all placement groups that ensembles with this name have ever had, removed ones included."""
-    table: Any = ray.util.placement_group_table  # It has no types.
-    names = [str(group["name"]) for group in table().values()]
+    names = [str(group["name"]) for group in _group_table().values()]
     return [group_name for group_name in names if group_name.startswith(f"concoord:{name}:")]
 
 
 def group_on(name: str, node_id: str) -> PlacementGroup:
     """Return the placement group with this name. If there is none, create it on the node, with one bundle."""
-    found = find_groups([name])  # Asking first avoids an error in Ray's log.
-    if found:
-        return found[0]
+    if existing := find_groups([name]):  # Asking first avoids an error in Ray's log.
+        return existing[0]
     try:
-        made: PlacementGroup = placement_group(
+        group: PlacementGroup = placement_group(
             [_BUNDLE], name=name, lifetime="detached", bundle_label_selector=[{NODE_LABEL: node_id}]
         )
     except ray.exceptions.RaySystemError:  # Another process was first.
-        (made,) = find_groups([name])
-    return made
+        (group,) = find_groups([name])
+    return group
 
 
 def find_groups(names: Iterable[str]) -> list[PlacementGroup]:
@@ -75,16 +73,27 @@ def find_groups(names: Iterable[str]) -> list[PlacementGroup]:
     ``ray.util.get_placement_group`` would search only this process's Ray namespace, which differs for each driver.
     """
     wanted = set(names)
-    found = _present() if wanted else []
-    return [PlacementGroup(ray.PlacementGroupID.from_hex(group_id)) for name, group_id in found if name in wanted]
+    if not wanted:
+        return []
+    return [
+        PlacementGroup(ray.PlacementGroupID.from_hex(group_id))
+        for group_id, group in _group_table().items()
+        if group["name"] in wanted and group["state"] != "REMOVED"
+    ]
 
 
 def names_in_use() -> set[str]:
     """Return the names of all existing placement groups of the cluster."""
-    return {name for name, _ in _present()}
+    return {group["name"] for group in _group_table().values() if group["state"] != "REMOVED"}
 
 
-def _present() -> list[tuple[str, str]]:
-    """Return the name and id of every placement group that has not been removed."""
-    table: Any = ray.util.placement_group_table
-    return [(group["name"], group_id) for group_id, group in table().items() if group["state"] != "REMOVED"]
+def pending_names() -> set[str]:
+    """Return the names of the placement groups that are waiting for free resources."""
+    return {group["name"] for group in _group_table().values() if group["state"] in ("PENDING", "RESCHEDULING")}
+
+
+def _group_table() -> dict[str, Any]:
+    """Return Ray's description of each placement group that the cluster has ever had, by id."""
+    ask: Any = ray.util.placement_group_table  # It has no types.
+    table: dict[str, Any] = ask()
+    return table

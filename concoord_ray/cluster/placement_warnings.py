@@ -10,32 +10,44 @@ from concoord_ray.paxos.messages import Role
 
 def warnings_of(seen: Observed) -> Iterator[str]:
     """Yield each reason why an ensemble is not at full strength, or not as well spread as the cluster allows."""
-    layout = seen.layout
-    without_node = find_stranded(seen)
-    if layout.is_resizing:
+    if seen.layout.is_resizing:
         yield "a resize is in progress."
-    for index in layout.newest:
-        if index in without_node:
-            yield f"members {index} need another node, and none fits: add one."
-        elif layout.predecessors(index):
-            yield f"members {min(layout.predecessors(index))} are moving to node {layout.nodes[index]:.8}, as {index}."
-        elif seen.must_leave(index):
-            yield f"members {index} have to leave node {layout.nodes[index]:.8}."
-        elif absent := [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]:
-            yield f"not at full strength without {', '.join(absent)}."
+    yield from _displaced_or_absent(seen)
     yield from _catching_up(seen)
     for report in seen.reports.values():
         if report.data_fault:
             member = f"{report.member.role} {report.member.index}"
             yield f"{member} has its data only in memory, and may lose them with its process: {report.data_fault}."
-    best = layout
+    yield from _badly_spread(seen)
+
+
+def _displaced_or_absent(seen: Observed) -> Iterator[str]:
+    """Yield the most serious warning for each ordinal whose members do not all serve where they belong."""
+    layout = seen.layout
+    stranded = find_stranded(seen)
+    for index in layout.newest:
+        absent = [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]
+        if index in stranded:
+            yield f"members {index} need another node, and none fits: add one."
+        elif layout.predecessors(index):
+            yield f"members {min(layout.predecessors(index))} are moving to node {layout.nodes[index]:.8}, as {index}."
+        elif seen.must_leave(index):
+            yield f"members {index} have to leave node {layout.nodes[index]:.8}."
+        elif absent:
+            yield f"not at full strength without {', '.join(absent)}."
+
+
+def _badly_spread(seen: Observed) -> Iterator[str]:
+    """Yield a warning if the moves that the reconciler would make, one after the other, lead to a better layout."""
+    best = seen.layout
     while move := best_move(seen, best):
-        best = best.at({move[0]: move[1].id})
-    now = max(0, seen.tolerance().nodes)
+        index, node = move
+        best = best.at({index: node.id})
+    tolerated = max(0, seen.tolerance().nodes)
     possible = planned_tolerance(best, seen.nodes, seen.config).nodes
-    if now < possible:
-        yield f"it tolerates {now} node failures, and this cluster would allow {possible}."
-    elif best != layout:
+    if tolerated < possible:
+        yield f"it tolerates {tolerated} node failures, and this cluster would allow {possible}."
+    elif best != seen.layout:
         yield "the cluster has better nodes for some members."
 
 
@@ -62,26 +74,26 @@ def notes_of(seen: Observed) -> Iterator[str]:
         )
     if kept := seen.nodes_kept_alive:
         if seen.stays_on_head:
-            why = "until they have moved to the head"
+            reason = "until they have moved to the head"
         elif saves_nodes(seen.nodes, seen.config):
-            why = "because the head cannot run them"
+            reason = "because the head cannot run them"
         else:
-            why = "until the ensemble is shut down"
+            reason = "until the ensemble is shut down"
         listed = ", ".join(f"{node:.8}" for node in kept)
-        yield f"members keep node{'s' * (len(kept) > 1)} {listed} from scaling down, {why}."
+        yield f"members keep node{'s' * (len(kept) > 1)} {listed} from scaling down, {reason}."
 
 
 def why_needed(seen: Observed, node_id: str) -> str:
     """Return the reason why a drained node cannot be removed yet, or "" if it can be removed."""
-    there = {index for index, node in seen.layout.nodes.items() if node == node_id}
-    if not there:
+    indices = {index for index, node in seen.layout.nodes.items() if node == node_id}
+    if not indices:
         return ""
     if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:
         return "its members stay on the head, since Ray ends with that node. Shut the ensemble down first"
     if seen.leader is None:
         return "it has no leader, so its members cannot move"
-    if not there <= set(find_stranded(seen)):
+    if not indices <= set(find_stranded(seen)):
         return "its members are still moving"
     if seen.tolerance(after_drains=True).nodes < 0:
         return "no other node can take its members, and it cannot do without them"
-    return "its leader is there" if seen.leader in there else ""
+    return "its leader is there" if seen.leader in indices else ""

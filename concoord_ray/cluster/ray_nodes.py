@@ -27,12 +27,12 @@ if TYPE_CHECKING:
     pass
 
 
-def check_is_in_cluster(what: str = "This") -> None:
-    """Raise ConfigurationError if this process is connected by Ray Client. ``what`` names the refused operation."""
+def check_is_in_cluster(operation: str = "This") -> None:
+    """Raise ConfigurationError if this process is connected by Ray Client. ``operation`` names the refused call."""
     if is_ray_client():
         raise ConfigurationError(
-            f"{what} acts on the cluster's nodes or disks, which Ray Client (ray://...) does not reach. Run it on a "
-            f"node of the cluster, for example by 'ray job submit' or 'kubectl exec'."
+            f"{operation} acts on the cluster's nodes or disks, which Ray Client (ray://...) does not reach. Run it on "
+            f"a node of the cluster, for example by 'ray job submit' or 'kubectl exec'."
         )
 
 
@@ -50,12 +50,13 @@ def find_nodes(failed: Collection[str] = ()) -> dict[str, Node]:
     head_id = _head_of(nodes)
     mode = head_id and gcs_notes.find_monitor_mode(head_id)
     has_groups = any(GROUP_LABEL in node["Labels"] for node in nodes.values())
+    # Under KubeRay the autoscaler is not in Ray's monitor, but the nodes belong to worker groups.
     is_autoscaled = mode is MonitorMode.SCALING or (mode is MonitorMode.ABSENT and has_groups)
     ends_with_head = is_autoscaled and is_gcs_in_memory()
     return {
         node_id: Node(
-            node_id,
-            node["Labels"],
+            id=node_id,
+            labels=node["Labels"],
             has_room=can_hold_members(node),
             has_gpus=node["Resources"].get("GPU", 0) > 0 or bool(node["Labels"].get(ACCELERATOR_LABEL)),
             is_head=HEAD_RESOURCE in node["Resources"],

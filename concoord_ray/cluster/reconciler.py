@@ -21,7 +21,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import ray
@@ -74,9 +74,22 @@ _REVIVE_S = 3.0
 #: How long a member may be silent on a live node before it is moved. Its old node is then avoided for the same time,
 #: and for twice as long after each further failure.
 _FAILING_AFTER_S = 60.0
+#: A node's failure is forgotten after this many times the period for which the node was avoided.
+_FORGOTTEN_AFTER = 4
 #: Time without a leader before the nodes are asked where the members' data are, and between such scans.
 _SCAN_AFTER_S = 5.0
 _CALL_TIMEOUT_S = 5.0
+
+
+class _Avoidance(NamedTuple):
+    """When members last failed on a node, and for how long that node is avoided."""
+
+    failed_at_s: float
+    duration_s: float
+
+    def is_over(self, now_s: float, times: int = 1) -> bool:
+        """Return whether so many ``times`` the duration have passed."""
+        return now_s >= self.failed_at_s + times * self.duration_s
 
 
 class Failures:
@@ -84,25 +97,31 @@ class Failures:
 
     def __init__(self) -> None:
         self._silent_since_s: dict[tuple[int, str], float] = {}
-        #: By node id: when members last failed on that node, and for how many seconds the node is avoided.
-        self._failed: dict[str, tuple[float, float]] = {}
+        self._by_node: dict[str, _Avoidance] = {}
 
     def update(self, silent: set[tuple[int, str]], now_s: float) -> set[int]:
         """Record which members do not answer now, given as (index, node id) pairs in ``silent``.
 
         Return the indices that have been silent for longer than ``_FAILING_AFTER_S``.
         """
-        self._silent_since_s = {each: self._silent_since_s.get(each, now_s) for each in silent}
-        failing = dict(each for each, since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S)
-        self._failed = {node: (at_s, for_s) for node, (at_s, for_s) in self._failed.items() if now_s < at_s + 4 * for_s}
+        self._silent_since_s = {place: self._silent_since_s.get(place, now_s) for place in silent}
+        failing = {
+            index: node for (index, node), since_s in self._silent_since_s.items() if now_s - since_s > _FAILING_AFTER_S
+        }
+        self._by_node = {
+            node: avoidance
+            for node, avoidance in self._by_node.items()
+            if not avoidance.is_over(now_s, _FORGOTTEN_AFTER)
+        }
         for node in failing.values():
-            at_s, for_s = self._failed.get(node, (now_s, _FAILING_AFTER_S))
-            self._failed[node] = now_s, for_s if now_s < at_s + for_s else 2 * for_s
+            last = self._by_node.get(node, _Avoidance(now_s, _FAILING_AFTER_S))
+            has_failed_again = last.is_over(now_s)  # Otherwise the same failure goes on.
+            self._by_node[node] = _Avoidance(now_s, 2 * last.duration_s if has_failed_again else last.duration_s)
         return set(failing)
 
     def avoided(self, now_s: float) -> set[str]:
         """Return the nodes on which members have recently failed. These nodes are used only as a last resort."""
-        return {node for node, (at_s, for_s) in self._failed.items() if now_s < at_s + for_s}
+        return {node for node, avoidance in self._by_node.items() if not avoidance.is_over(now_s)}
 
 
 def _measure(seen: Observed) -> Meter:
@@ -121,8 +140,11 @@ class Reconciler:
         self.woken = threading.Event()
         self._plan = plan
         self._exporter = Exporter(plan.name, "reconciler")
+        #: The layout that the actors were last made to match, and when.
         self._realized: Layout | None = None
-        self._realized_at_s = self._busy_until_s = 0.0
+        self._realized_at_s = 0.0
+        self._busy_until_s = 0.0
+        #: When to scan the nodes' disks, if there is still no leader then.
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
         self._failures = Failures()
         self._watch: DirectoryWatch | None = None
@@ -131,7 +153,7 @@ class Reconciler:
 
     def run(self) -> None:
         """Reconcile until this actor is killed."""
-        told = ""
+        last_error = ""
         has_looked = False
         while True:
             try:
@@ -139,12 +161,12 @@ class Reconciler:
                     ray_nodes.look_for_autoscaler()
                     has_looked = True
                 self._round()
-                told = ""
+                last_error = ""
             except Exception as error:  # Ray raises various errors while its GCS is away, or a member dies.
-                if repr(error) != told:
+                if repr(error) != last_error:
                     logger.warning("%r: cannot reconcile now, and tries again: %r", self._plan.name, error)
                     logger.info("where that happened", exc_info=True)
-                told = repr(error)
+                last_error = repr(error)
             self.woken.wait(_BUSY_S if time.monotonic() < self._busy_until_s else _IDLE_S)
             self.woken.clear()
 
@@ -154,23 +176,31 @@ class Reconciler:
         if run is None or run.phase is Phase.ENDING:
             named_actors.kill(plan.reconciler_name)
             return
-        if not run.has_members:  # It has no members. This actor only creates its gateways.
+        if not run.has_members:  # This actor only creates the run's gateways.
             return
         layout = run.layout or Layout.first(plan.config)
-        if (layout != self._realized or run.phase is Phase.STARTING) and self._realize(layout) is None:
+        if run.phase is Phase.STARTING:  # The process that starts the run chooses the layout until then.
+            self._realize(layout)
             return
-        if run.phase is Phase.STARTING:
+        if layout != self._realized and self._realize(layout) is None:  # The layout has changed again.
             return
+
         seen = self._observe_if_well(layout) or self._observe(layout)
         self._exporter.export(_measure(seen))
-        if (step := placement.next_step(seen)) is not None:
+        step = placement.next_step(seen)
+        if step is not None:
             self._take(step, layout)
-        if isinstance(step, NewLayout):
+        if isinstance(step, NewLayout):  # The next round follows at once, and realizes it.
             return
         self._request_nodes(seen)
-        if len(seen.reports) < len(layout.members(plan.config)) and time.monotonic() > self._realized_at_s + _REVIVE_S:
-            for role, index in self._realize(layout) or ():
-                logger.warning("%r: starting %s %d again: Ray has given it up", plan.name, role, index)
+        self._revive_members(seen)
+
+    def _revive_members(self, seen: Observed) -> None:
+        """If members do not answer, create anew the actors that Ray has stopped restarting."""
+        is_any_silent = len(seen.reports) < len(seen.layout.members(seen.config))
+        if is_any_silent and time.monotonic() > self._realized_at_s + _REVIVE_S:
+            for role, index in self._realize(seen.layout) or ():
+                logger.warning("%r: starting %s %d again: Ray has given it up", self._plan.name, role, index)
 
     def _realize(self, layout: Layout) -> list[tuple[Role, int]] | None:
         started = apply_layout.realize(self._plan, layout, create_reconciler)
@@ -194,16 +224,16 @@ class Reconciler:
         return seen
 
     def _observe(self, layout: Layout) -> Observed:
+        """Ask the members through Ray. If they have had no leader for a while, also scan the disks."""
         plan = self._plan
         members = layout.members(plan.config)
         reports = member_requests.describe(plan, members).reports
         now_s = time.monotonic()
         has_leader = any(report.is_leader for report in reports.values())
-        silent = {
-            (index, layout.nodes[index]) for role, index in members if has_leader and (role, index) not in reports
-        }
-        failing = self._failures.update(silent, now_s)
-        seen = Observed(plan.config, layout, ray_nodes.find_nodes(self._failures.avoided(now_s)), reports, failing)
+        silent = {(index, layout.nodes[index]) for role, index in members if (role, index) not in reports}
+        failing = self._failures.update(silent if has_leader else set(), now_s)  # Only a leader can move members.
+        nodes = ray_nodes.find_nodes(self._failures.avoided(now_s))
+        seen = Observed(config=plan.config, layout=layout, nodes=nodes, reports=reports, failing=failing)
         if has_leader:
             self._scan_at_s = now_s + _SCAN_AFTER_S
         elif plan.config.storage and now_s > self._scan_at_s:
@@ -228,6 +258,7 @@ class Reconciler:
         self.woken.set()
 
     def _log_size(self, request: PendingResize, layout: Layout) -> None:
+        """Put a resize into the log, and record in the layout which size the log has, and from which slot."""
         boot = self._plan.boot(Role.CLIENT, 0)
         client = Client(boot, discovery.RayDiscovery(boot), "the reconciler", lambda: True)
         client.start()
@@ -241,15 +272,15 @@ class Reconciler:
     def _request_nodes(self, seen: Observed) -> None:
         """Ask the autoscaler for nodes for the members that have nowhere to go, by a pending placement group."""
         count = len(placement.find_stranded(seen))
+        if count == self._requested:
+            return
         name = f"{self._plan.group_name}:request"
-        if count != self._requested:
-            for group in placement_groups.find_groups([name]):
-                ray.util.remove_placement_group(group)
-            if count:
-                placement_groups.request_nodes(
-                    seen.config, count if seen.config.placement == "STRICT_SPREAD" else 1, seen.nodes, name
-                )
-            self._requested = count
+        for group in placement_groups.find_groups([name]):
+            ray.util.remove_placement_group(group)
+        if count:
+            n_nodes = count if seen.config.placement == "STRICT_SPREAD" else 1
+            placement_groups.request_nodes(seen.config, n_nodes, besides=seen.nodes, name=name)
+        self._requested = count
 
 
 class ReconcilerActor:

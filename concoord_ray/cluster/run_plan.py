@@ -96,7 +96,8 @@ class Plan(msgspec.Struct, frozen=True):
 
     def actor_name(self, role: Role, index: int | str) -> str:
         """Return the name of a member's or a gateway's actor in Ray."""
-        return f"{self.name}:{self.ensemble}:{self.clients_id if role is Role.GATEWAY else self.run_id}:{role}:{index}"
+        owner_id = self.clients_id if role is Role.GATEWAY else self.run_id  # Gateways go on from run to run.
+        return f"{self.name}:{self.ensemble}:{owner_id}:{role}:{index}"
 
     @property
     def reconciler_name(self) -> str:

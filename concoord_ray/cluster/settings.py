@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 _DEFAULTS = Config()
 #: Settings that may change when an ensemble starts from its data: the log's execution does not depend on them.
-_CHANGEABLE: tuple[str, ...] = (
+_CHANGEABLE = (
     "placement",
     "label_selector",
     "failure_domain",
@@ -36,8 +36,11 @@ _CHANGEABLE: tuple[str, ...] = (
     "registries",
     "log_to",
     "log_level",
+    "archive",
+    "archive_retention_s",
+    "archive_takeover_s",
 )
-_CHANGEABLE += ("archive", "archive_retention_s", "archive_takeover_s")
+#: The name of one of Ray's labels, and a term of a label selector: nothing, ``a``, ``!a``, ``in(a,b)`` or ``!in(a,b)``.
 _WORD = r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL = re.compile(rf"(?:[A-Za-z0-9.-]{{1,253}}/)?{_WORD}")
 _TERM = re.compile(rf"|!?(?:{_WORD}|in\({_WORD}(?:, ?{_WORD})*\))")
@@ -64,7 +67,8 @@ def parse(name: str, text: str, source: str) -> Any:
     kind = type(getattr(_DEFAULTS, name))
     try:
         if name == "label_selector" and not text.startswith("{"):
-            value: Any = dict(term.strip().split("=") for term in re.split(r",(?![^(]*\))", text))
+            terms = re.split(r",(?![^(]*\))", text)  # A comma inside of ``in(a,b)`` does not end a term.
+            value: Any = dict(term.strip().split("=") for term in terms)
         elif name == "ports":
             value = tuple(map(int, text.split("-")))
         else:
@@ -94,7 +98,6 @@ def _check_names(settings: Mapping[str, Any]) -> None:
 
 def _checked(name: str, value: Any) -> Any:
     """Check a setting, and return it in the form that ``Config`` stores."""
-    kind = type(getattr(_DEFAULTS, name))
     if name == "storage":
         return _directory(value)
     if name == "ports":
@@ -105,15 +108,26 @@ def _checked(name: str, value: Any) -> Any:
         return str(Address.parse(str(value), logs.DEFAULT_PORT))
     if name == "log_level" and value:
         logs.level_of(str(value))
+    value = _with_type_of_default(name, value)
+    _check_labels(name, value)
+    return _runtime_env(value) if name == "runtime_env" else value
+
+
+def _with_type_of_default(name: str, value: Any) -> Any:
+    """Return the value if it has the setting's type. An int serves as a float, and any mapping as a dict."""
+    kind = type(getattr(_DEFAULTS, name))
     if (kind is float and type(value) is int) or (kind is dict and isinstance(value, Mapping)):
         value = kind(value)
     if type(value) is not kind:
         raise ConfigurationError(f"{name}={value!r}: give a value of type {kind.__name__}.")
+    return value
+
+
+def _check_labels(name: str, value: Any) -> None:
     if name == "failure_domain" and value and not _LABEL.fullmatch(value):
         raise ConfigurationError(f"{name}={value!r}: give the name of a label, such as 'ray.io/availability-zone'.")
-    if name == "label_selector" and not all(map(_is_condition, value, value.values())):
+    if name == "label_selector" and not all(_is_condition(label, term) for label, term in value.items()):
         raise ConfigurationError(f"{name}={value!r}: give labels, each with 'a', '!a', 'in(a,b)' or '!in(a,b)'.")
-    return _runtime_env(value) if name == "runtime_env" else value
 
 
 def _is_condition(label: Any, term: Any) -> bool:
@@ -130,6 +144,7 @@ def _port_range(value: Any) -> tuple[int, ...]:
 
 
 def _runtime_env(value: dict[str, Any]) -> Any:
+    """Return a ``runtime_env`` as plain data, with absolute paths: it is used from another working directory."""
     try:
         plain = json.loads(json.dumps(value, default=os.fspath))
         RuntimeEnv(**plain)
@@ -140,7 +155,9 @@ def _runtime_env(value: dict[str, Any]) -> Any:
         return str(Path(path).absolute()) if isinstance(path, str) and Path(path).exists() else path
 
     paths = {key: absolute(plain[key]) for key in ("working_dir", "pip", "uv", "conda") if key in plain}
-    return plain | paths | ({"py_modules": list(map(absolute, plain["py_modules"]))} if plain.get("py_modules") else {})
+    if plain.get("py_modules"):
+        paths["py_modules"] = [absolute(module) for module in plain["py_modules"]]
+    return plain | paths
 
 
 def _directory(storage: Any) -> str:
@@ -165,19 +182,24 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
     differences = []
     size = {} if run.layout is None else (run.layout.wanted or run.layout.size)._asdict()
     for setting, value in given.items():
-        first = getattr(run.plan.config, setting)
-        if setting == "archive_retention_s" and run.ownership is not None and value < first:
-            logger.warning("%r keeps old states for %g s, and not only for the %g s given here", name, first, value)
-        elif value not in (first, size.get(setting, first)):
-            text = f"{setting}={size.get(setting, first)!r}, not {value!r}"
-            text = "another runtime_env" if setting == "runtime_env" else text  # It may have secrets.
-            differences.append(text + (f" (see {variable_of(setting)})" if variable_of(setting) in os.environ else ""))
+        original = getattr(run.plan.config, setting)
+        current = size.get(setting, original)
+        if setting == "archive_retention_s" and run.ownership is not None and value < original:
+            logger.warning("%r keeps old states for %g s, and not only for the %g s given here", name, original, value)
+        elif value not in (original, current):
+            differences.append(_difference_text(setting, current, value))
     if differences:
         raise ConfigurationError(
             f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
             f"it as it is. While it runs, concoord.restart({name!r}, ...) changes its settings, and resize() its "
             f"size; concoord.shutdown({name!r}) stops it, and without storage= or archive= deletes its objects."
         )
+
+
+def _difference_text(setting: str, current: Any, given: Any) -> str:
+    # A ``runtime_env`` may have secrets.
+    text = "another runtime_env" if setting == "runtime_env" else f"{setting}={current!r}, not {given!r}"
+    return f"{text} (see {variable_of(setting)})" if variable_of(setting) in os.environ else text
 
 
 def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
@@ -193,9 +215,13 @@ def for_restart(run: Run, given: Mapping[str, Any]) -> Run:
 def read_switch(name: str) -> bool | None:
     """Return the value of a variable that is on or off, or None if it is not set. Raises ConfigurationError."""
     text = os.environ.get(variable_of(name), "").strip()
-    if text.lower() not in ("", "0", "false", "no", "off", "1", "true", "yes", "on"):
-        raise ConfigurationError(f"{variable_of(name)}={text!r}: give 0 or 1.")
-    return text.lower() in ("1", "true", "yes", "on") if text else None
+    if not text:
+        return None
+    if text.lower() in ("1", "true", "yes", "on"):
+        return True
+    if text.lower() in ("0", "false", "no", "off"):
+        return False
+    raise ConfigurationError(f"{variable_of(name)}={text!r}: give 0 or 1.")
 
 
 def check_implicit_start(name: str) -> None:

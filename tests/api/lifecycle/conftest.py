@@ -20,6 +20,7 @@ from concoord_ray.cluster import (
     environment,
     gcs,
     gcs_notes,
+    gcs_register,
     member_requests,
     members,
     named_actors,
@@ -147,6 +148,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     it = Cluster()
     monkeypatch.setattr(gcs, "records", lambda: it.store)
     monkeypatch.setattr(gcs_notes, "records", lambda: it.store)
+    monkeypatch.setattr(gcs_register, "records", lambda: it.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(apply_layout, "realize", it.realize)
     monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})
