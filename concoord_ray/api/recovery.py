@@ -46,8 +46,9 @@ from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
 )
-from concoord_ray.handover.controller import Controller, recovery_run, wake_controller
+from concoord_ray.handover.controller import Controller, wake_controller
 from concoord_ray.handover.driver_exit import watch_exit
+from concoord_ray.handover.new_runs import recovery_run
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.fencing_tokens import next_generation

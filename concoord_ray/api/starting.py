@@ -30,8 +30,8 @@ from concoord_ray.cluster.settings import check_agreement, for_restart, read_swi
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.handover import desired_state
-from concoord_ray.handover.controller import first_run
 from concoord_ray.handover.driver_exit import watch_exit
+from concoord_ray.handover.new_runs import first_run
 from concoord_ray.handover.observer import find_stopped
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.version_compatibility import RELEASE

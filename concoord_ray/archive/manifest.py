@@ -74,6 +74,10 @@ class RunInfo(msgspec.Struct, frozen=True):
         """The run's ``archive_retention_s``."""
         return self.settings.get("archive_retention_s", _DEFAULTS.archive_retention_s)
 
+    def has_other_url(self, url: str) -> bool:
+        """Return whether the run has its archive at another URL. That at ``url`` is then a copy, or else an alias."""
+        return self.url not in ("", url)
+
 
 def numeric_settings(config: Config) -> dict[str, int | float]:
     """Return the value for ``RunInfo.settings``."""
@@ -160,6 +164,11 @@ class Manifest(msgspec.Struct, frozen=True):
     def first_manifest(self) -> int:
         """The first manifest that a restore of this manifest's state reads."""
         return 1 if self.snapshot is None else self.snapshot.first_manifest
+
+    @property
+    def hosts(self) -> tuple[str, ...]:
+        """The hosts of the owner's members, sorted."""
+        return tuple(sorted({contact.host for contact in self.members}))
 
     def is_stale(self, watched_s: float) -> bool:
         """Return whether the owner counts as dead after ``watched_s`` without a newer manifest.

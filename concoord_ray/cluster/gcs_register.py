@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from concoord_ray.ray_private.worker import records
+from concoord_ray.ray_private.key_value_store import records
 
 
 class Register(NamedTuple):

@@ -8,17 +8,18 @@ import threading
 from collections.abc import Iterable, Iterator
 from concurrent.futures import as_completed
 
-from concoord_ray.archive.chain import time_text
+from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import Contact, Manifest, ManifestKind
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.archive_requests import chain_of, tell_replicas
-from concoord_ray.cluster.initial_snapshot import Restored
+from concoord_ray.cluster.initial_snapshot import Restored, check_kept_calls
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 from concoord_ray.roles.archiver import contacts, run_info
 from concoord_ray.roles.member_directory import MemberReport
 from concoord_ray.thread_pool import ThreadPool
@@ -41,11 +42,25 @@ def members_answer(members: Iterable[Contact], ensemble: str) -> bool:
     pool = ThreadPool(_PROBES_AT_ONCE, "concoord-probe")
     try:
         probes = [
-            pool.submit(is_member, Address(host, port), who, ensemble, _PROBE_TIMEOUT_S) for who, host, port in members
+            pool.submit(is_member, Address(host, port), member, ensemble, _PROBE_TIMEOUT_S)
+            for member, host, port in members
         ]
-        return any(each.result() for each in as_completed(probes))
+        return any(probe.result() for probe in as_completed(probes))
     finally:
         pool.shutdown(wait=False, cancel_futures=True)  # One answer is enough.
+
+
+def download_state(plan: Plan, chain: Chain, last: Manifest) -> SavedState:
+    """Return the state with which a run goes on after ``last``. Raises OtherVersion if this release cannot.
+
+    An earlier release's last snapshot is copied first, since that release cannot read what follows (Rule A11).
+    """
+    saved = chain.state(last).without_older_log(f"The state in the archive {chain}")
+    if last.successor is None:  # A hand-over cannot be taken back, and ``resume`` refuses such calls.
+        check_kept_calls(saved, f"the archive {chain}")
+    if last.snapshot is not None and is_older(last.owner.release, RELEASE):
+        record_way_back(plan, chain.keep(last.snapshot, WAY_BACK))
+    return saved
 
 
 def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
@@ -60,7 +75,7 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
             "above all earlier ones.",
             *(plan.name, chain, state.end, time_text(last.as_of_ns)),
         )
-    if others := [each for each in plan.replaced if each.partition(".")[0] != plan.ensemble]:
+    if others := [directory for directory in plan.replaced if directory.partition(".")[0] != plan.ensemble]:
         text = "the archive takes precedence over these data in %s/%s, which may be deleted: %s"
         logger.warning(text, plan.config.storage, plan.name, ", ".join(others))
 
@@ -89,12 +104,12 @@ def callers_waiting(plan: Plan, after_manifest: int) -> Iterator[None]:
 
 
 def claim(plan: Plan, previous: Manifest | None, state: Restored | None, reports: Iterable[MemberReport]) -> None:
-    """Make the run the owner of its archive, before it serves (Rule A3). Safe to repeat, from any process.
+    """Make the run the owner of its archive, before it serves. Safe to repeat, from any process.
 
     The run begins with ``state``. If ``state`` is None, a run that has a first view continues from the nodes' disks,
     and any other run begins empty.
 
-    Raises ClaimLost if another run has written the manifest after ``previous``.
+    Raises ClaimLost if another run has written the manifest after ``previous``, whose state is then stale (Rule A3).
     """
     chain = chain_of(plan)
     run = run_info(plan.boot(Role.REPLICA, 0))

@@ -18,7 +18,8 @@ from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
 from concoord_ray.handover import controller
-from concoord_ray.handover.observer import Observation, Observer, find_ready_guest, is_guest_starting
+from concoord_ray.handover.guests import find_ready_guest, is_guest_starting
+from concoord_ray.handover.observer import Observation, Observer
 
 logger = logging.getLogger(__name__)
 
@@ -85,6 +86,7 @@ def _start_own(plan: Plan, until_s: float) -> None:
 
 
 def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
+    """Wait as ``settle`` does. A start that no controller looks after yet is finished here, if that is possible."""
     is_woken = False
     while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
         assert run.ownership is not None
@@ -95,16 +97,16 @@ def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, 
             controller.wake_controller(run.plan)
             is_woken = True
         elif ownership.is_fulfilled(run.ownership, run.waits_for, desired):
-            is_ending = run.is_owner and not _serves(run.plan, until_s, must_write=is_ours)
+            is_ending = run.is_owner and not _goes_on_serving(run.plan, until_s, must_write=is_ours)
             if not is_ending:
                 return run.plan
         if time.monotonic() > until_s:
-            raise _unsettled(run, must_own=desired is DesiredState.OWN)
+            raise _not_ready_error(run, must_own=desired is DesiredState.OWN)
         time.sleep(_LOOK_AGAIN_S)
     return None
 
 
-def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
+def _goes_on_serving(plan: Plan, until_s: float, *, must_write: bool) -> bool:
     """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first manifest."""
     if must_write:
         outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
@@ -113,7 +115,7 @@ def _serves(plan: Plan, until_s: float, *, must_write: bool) -> bool:
     return (report := archive_requests.find_report(plan)) is None or not report.is_ending
 
 
-def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
+def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
     assert run.ownership is not None
     name = run.plan.name
     if _is_unattended(run):
@@ -125,12 +127,18 @@ def _unsettled(run: Run, *, must_own: bool) -> ConfigurationError:
         )
     if not (run.is_guest or run.is_owner):
         doing = "claiming" if run.is_claiming else "releasing"
-        why = f"It is still {doing} {archive_requests.chain_of(run.plan)}, and goes on with that."
+        explanation = f"It is still {doing} {archive_requests.chain_of(run.plan)}, and goes on with that."
     elif must_own:
-        why = f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
+        explanation = (
+            f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
+        )
     else:
-        why = "" if run.obstacle else "Its controller, an actor on the head, has not started: see 'ray logs actor'."
-    return ConfigurationError(f"{name!r} is not ready in this cluster. {why} {run.obstacle}".replace("  ", " ").strip())
+        explanation = (
+            "" if run.obstacle else "Its controller, an actor on the head, has not started: see 'ray logs actor'."
+        )
+    return ConfigurationError(
+        f"{name!r} is not ready in this cluster. {explanation} {run.obstacle}".replace("  ", " ").strip()
+    )
 
 
 def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
@@ -164,19 +172,19 @@ def _await_guest(run: Run, timeout_s: float) -> bool:
     """Return whether a guest is ready to take over. Wait for one that is starting, if this cluster holds anything."""
     plan = run.plan
     until_s = time.monotonic() + timeout_s
-    is_told = False
+    has_logged_wait = False
     seen = Observation(Observer(plan.name, plan.config), run, until_s)
     while True:
         is_coming = time.monotonic() < until_s and is_guest_starting(plan)  # First, since it may get ready meanwhile.
         if find_ready_guest(plan) is not None:
             return True
         if not (is_coming and seen.holds_here):
-            if is_told:
+            if has_logged_wait:
                 logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
             return False
-        if not is_told:
+        if not has_logged_wait:
             held = seen.explain(Reason.HOLDERS, DesiredState.LEAVE)
-            is_told = True
+            has_logged_wait = True
             logger.warning("%r waits up to %.0f s for a guest that is starting. %s", plan.name, timeout_s, held)
         time.sleep(_LIST_AGAIN_S)
 
@@ -185,20 +193,22 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
     """Wait until the cluster's run is gone. Return the run if it stays, as it does for its holders."""
     while (run := gcs.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
         if time.monotonic() > until_s:
-            raise _not_stopped(run)
+            raise _not_stopped_error(run)
         time.sleep(_LOOK_AGAIN_S)
     return run
 
 
-def _not_stopped(run: Run) -> Exception:
+def _not_stopped_error(run: Run) -> Exception:
     plan = run.plan
     if run.is_owner:
         return archive_requests.lag_error(plan, archive_requests.find_report(plan), _NOT_STOPPED)
     again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
     is_releasing = not (run.is_guest or run.is_claiming)
-    if is_releasing and not ((report := archive_requests.find_report(plan)) and report.is_over):
-        outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
-        return archive_requests.lag_error(plan, report, outcome)
+    if is_releasing:
+        report = archive_requests.find_report(plan)
+        if report is None or not report.is_over:
+            outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
+            return archive_requests.lag_error(plan, report, outcome)
     return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())
 
 

@@ -65,20 +65,27 @@ def leave() -> None:
     context = ray.get_runtime_context()
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
     is_observer = context.namespace == run_plan.NAMESPACE
-    attached = [each for each in connections() if each.plan.config.archive and each.is_usable()]
-    for each in () if is_observer else attached:  # This needs no Ray, which the same signal may be ending.
-        with _logged(f"ends before the archive of {each.plan.name!r} has its calls"):
-            if not _is_released(each.plan):
-                await_archive(each.client, _FLUSH_TIMEOUT_S)
-    is_own = has_started_gcs(context.get_session_name())
-    if not (is_own or attached or _watched_id == worker_id() or _is_in_environment()):
+    attached = [connection for connection in connections() if connection.plan.config.archive and connection.is_usable()]
+    if not is_observer:
+        for connection in attached:  # This needs no Ray, which the same signal may be ending.
+            with _logged(f"ends before the archive of {connection.plan.name!r} has its calls"):
+                if not _is_released(connection.plan):
+                    await_archive(connection.client, _FLUSH_TIMEOUT_S)
+    has_started_ray = has_started_gcs(context.get_session_name())
+    has_used_archive = attached or _watched_id == worker_id() or _is_in_environment()
+    if not (has_started_ray or has_used_archive):
         return
     with _logged("cannot find the cluster's archives, which may lack the last calls"):
-        is_last = is_own and len(ray_nodes.alive_nodes()) == 1
-        for plan in gcs.find_plans() if is_last or not is_observer else ():
-            with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
-                if plan.config.archive:
-                    _leave_run(plan, is_last=is_last)
+        is_last = has_started_ray and len(ray_nodes.alive_nodes()) == 1  # The whole cluster ends with this driver.
+        if is_last or not is_observer:
+            _leave_runs(is_last=is_last)
+
+
+def _leave_runs(*, is_last: bool) -> None:
+    for plan in gcs.find_plans():
+        with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
+            if plan.config.archive:
+                _leave_run(plan, is_last=is_last)
 
 
 def _leave_run(plan: Plan, *, is_last: bool) -> None:

@@ -7,14 +7,10 @@ import time
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.cluster import archive_requests
-from concoord_ray.errors import (
-    ArchiveUnavailable,
-    ConfigurationError,
-    OutcomeUnknown,
-)
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, OutcomeUnknown
 from concoord_ray.protocol.commands import Flush
 
-_LOOK_AGAIN_S = 0.1
+_LOOK_AGAIN_S = 0.02
 
 
 def await_archive(client: Client, timeout_s: float) -> None:
@@ -28,13 +24,15 @@ def await_archive(client: Client, timeout_s: float) -> None:
         raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
     slot = client.call(Flush(), timeout_s=timeout_s)
     sleeper = Sleeper()
-    while (report := archive_requests.best_report(client.directory.members)) is None or report.checked_slot < slot:
-        if report is not None and report.is_released:
+    while True:
+        report = archive_requests.best_report(client.directory.members)
+        if report is not None and (report.checked_slot >= slot or report.is_released):
             return
-        if client.is_closed or (report is not None and report.fenced):
-            why = (report and report.fenced) or "It was stopped, or this process has left it."
-            raise OutcomeUnknown(f"The archive of {name!r} may lack what was acknowledged. {why}")
+        fenced = "" if report is None else report.fenced
+        if fenced or client.is_closed:
+            reason = fenced or "It was stopped, or this process has left it."
+            raise OutcomeUnknown(f"The archive of {name!r} may lack what was acknowledged. {reason}")
         if time.monotonic() > until_s:
-            why = "There is no leader." if report is None else report.error or "The store is slow."
-            raise ArchiveUnavailable(f"The archive of {name!r} is still behind after {timeout_s:g} s. {why}")
-        sleeper.sleep(_LOOK_AGAIN_S / 5)
+            reason = "There is no leader." if report is None else report.error or "The store is slow."
+            raise ArchiveUnavailable(f"The archive of {name!r} is still behind after {timeout_s:g} s. {reason}")
+        sleeper.sleep(_LOOK_AGAIN_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from functools import cached_property, partial
 from typing import TYPE_CHECKING
@@ -21,22 +22,26 @@ from concoord_ray.cluster.start_from_disks import find_data
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.handover import claiming
+from concoord_ray.handover.guests import Inbox, Outbox, find_ready_guest
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
 from concoord_ray.protocol.reports import Uses, decode_uses
-from concoord_ray.protocol.version_compatibility import RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, is_older
 from concoord_ray.ray_private.cluster import draining_nodes
 from concoord_ray.roles.member_directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool
 
 if TYPE_CHECKING:
-    from concoord_ray.archive.join_requests import JoinHandler
     from concoord_ray.cluster.directory_watch import DirectoryWatch
 
-#: How many objects, and holders of each, are listed; and how many holders a message names.
-_LISTED, _NAMED = 10_000, 10
+#: How many objects, and holders of each, are listed.
+_LISTED = 10_000
+#: How many holders a message names.
+_NAMED = 10
+#: The description of every process ends with this label.
+_ANY_CLUSTER = ""
 #: A successor that answers has this many times ``archive_takeover_s`` to claim. Then it counts as stuck.
 _SUCCESSOR_TIMEOUTS = 20
 
@@ -52,39 +57,18 @@ def find_stopped(name: str, config: Config, until_s: float, last: Manifest | Non
         await_nodes(name, config, size, until_s)  # The nodes that are still to come may have data.
 
 
-def _find_offers(plan: Plan) -> list[Successor]:
-    from concoord_ray.archive.join_requests import find_offers  # noqa: PLC0415  # Its ciphers would slow every start.
-
-    return find_offers(archive_requests.chain_of(plan).bucket, plan.run_id)
-
-
-def is_guest_starting(plan: Plan) -> bool:
-    """Return whether a cluster has told this run that it is starting members. Raises ArchiveUnavailable."""
-    return any(not each.members for each in _find_offers(plan))
-
-
-def find_ready_guest(plan: Plan) -> Successor | None:
-    """Return a guest that has made an offer to this run, and whose members answer. Raises ArchiveUnavailable."""
-    offers = _find_offers(plan)
-    with ThreadPool() as threads:
-        answering = threads.map(lambda each: claiming.members_answer(each.members, plan.ensemble), offers)
-        return next((each for each, answers in zip(offers, answering, strict=True) if answers), None)
-
-
 class Observer:
-    """Remembers between observations the last manifest, its age, and when a drain began."""
+    """Keeps what outlasts one observation: the last manifest and its age, the start of a drain, and connections."""
 
     def __init__(self, name: str, config: Config) -> None:
         self.name = name
         self.config = config
         self.chain = Chain(config.archive, name)
-        #: The reader of the requests to this cluster's run, while that owns the archive.
-        self.join_handler: JoinHandler | None = None
-        #: That run's directory, which saves asking its replicas while all is well.
-        self.watch: DirectoryWatch | None = None
-        #: When to repeat this cluster's request for a hand-over; 0 if it has none.
-        self.ask_at_s = 0.0
-        self.drained_since_s: float | None = None
+        self.inbox = Inbox(self.chain)
+        self.outbox = Outbox(self.chain)
+        #: The directory of this cluster's run, while that owns the archive. It saves asking the replicas.
+        self._watch: DirectoryWatch | None = None
+        self._drained_since_s: float | None = None
         self._last: Manifest | None = None
         self._last_since_s = 0.0
 
@@ -107,11 +91,46 @@ class Observer:
         """
         known = self._last
         is_silent = self.is_silent
-        self._last = None
+        self._last = None  # It stays None if the next line raises.
         self._last = last = self.chain.last() if known is None or is_silent else self.chain.after(known)
         if known is None or last is None or (last.number, last.owner) != (known.number, known.owner):
             self._last_since_s = time.monotonic()
         return last
+
+    @property
+    def drained_for_s(self) -> float:
+        """How long ago ``look_for_drain`` first found the present drain; infinite if it has found none."""
+        return math.inf if self._drained_since_s is None else time.monotonic() - self._drained_since_s
+
+    def look_for_drain(self) -> bool:
+        """Return whether this cluster is about to end, and note since when."""
+        if not is_cluster_ending(self.config):
+            self._drained_since_s = None
+            return False
+        if self._drained_since_s is None:
+            self._drained_since_s = time.monotonic()
+        return True
+
+    def watch_directory(self, run: Run) -> None:
+        """Stay connected to the directory of this run if it owns the archive, and to no other."""
+        from concoord_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415  # It would slow every start.
+
+        if self._watch is not None and not self._is_watching(run):
+            self._watch.close()
+            self._watch = None
+        if self._watch is None and run.is_owner:
+            self._watch = DirectoryWatch(run.plan)
+
+    def find_report(self, run: Run) -> ArchiveReport | None:
+        """Return the leader's report on the archive: from the directory if that says all is well, else by asking."""
+        if self._watch is not None and run.layout is not None and self._is_watching(run):
+            listed = archive_requests.best_report(self._watch.reports(run.layout).values())
+            if listed is not None and listed.is_working and not listed.is_ending:
+                return listed
+        return archive_requests.find_report(run.plan)
+
+    def _is_watching(self, run: Run) -> bool:
+        return self._watch is not None and run.is_owner and self._watch.plan.run_id == run.plan.run_id
 
 
 class Observation(Facts):
@@ -131,6 +150,12 @@ class Observation(Facts):
     @override
     def last(self) -> Manifest | None:
         return self._observer.read_last()
+
+    @property
+    def owner_run_id(self) -> str:
+        """The id of the run that has written the last manifest. The archive must not be empty."""
+        assert self.last is not None
+        return self.last.owner.run_id
 
     @cached_property
     @override
@@ -177,41 +202,36 @@ class Observation(Facts):
     @cached_property
     @override
     def is_drained(self) -> bool:
-        observer = self._observer
-        is_drained = is_cluster_ending(self._observer.config)
-        observer.drained_since_s = (observer.drained_since_s or time.monotonic()) if is_drained else None
-        return is_drained
+        return self._observer.look_for_drain()
 
     @cached_property
     def report(self) -> ArchiveReport | None:
         """The report of this cluster's leader on the archive."""
-        run = self._run
-        watch = self._observer.watch
-        if run and watch and run.layout and run.is_owner and watch.plan.run_id == run.plan.run_id:
-            listed = archive_requests.best_report(watch.reports(run.layout).values())
-            if listed is not None and listed.is_working and not listed.is_ending:
-                return listed
-        return archive_requests.find_report(self._plan)
+        assert self._run is not None
+        return self._observer.find_report(self._run)
 
     @property
     @override
     def writing(self) -> Writing:
-        if self.report is not None and self.report.is_over:
+        report = self.report
+        if report is None:
+            return Writing.BLOCKED
+        if report.is_over:
             return Writing.OVER
-        is_working = self.report is not None and self.report.is_working and not self.report.is_ending
-        return Writing.WORKING if is_working else Writing.BLOCKED
+        return Writing.WORKING if report.is_working and not report.is_ending else Writing.BLOCKED
 
     @property
     @override
     def has_asked(self) -> bool:
-        return bool(self._observer.ask_at_s)
+        return self._observer.outbox.has_asked
 
     @cached_property
     @override
     def asked_by(self) -> Successor | None:
-        asking = None if self._observer.join_handler is None else self._observer.join_handler.asked_by
-        is_gone = asking and asking.members and not claiming.members_answer(asking.members, self._plan.ensemble)
-        return None if is_gone else asking
+        asking = self._observer.inbox.asked_by
+        if asking is not None and asking.members and not claiming.members_answer(asking.members, self._plan.ensemble):
+            return None
+        return asking
 
     @cached_property
     @override
@@ -229,8 +249,14 @@ class Observation(Facts):
 
     def _holders(self, label: str) -> set[str]:
         """Return a text for each listed hold of a process whose description ends with ``label``."""
-        holds = ((use, each.process) for use in (self._uses.used if self._uses else ()) for each in use.holders)
-        return {f"{use.name or f'a {use.class_name}'} by {who}" for use, who in holds if who.endswith(label)}
+        if self._uses is None:
+            return set()
+        return {
+            f"{use.name or f'a {use.class_name}'} by {holder.process}"
+            for use in self._uses.used
+            for holder in use.holders
+            if holder.process.endswith(label)
+        }
 
     def _may_hold(self, label: str) -> bool:
         """Return False only if a complete list shows that none of those processes holds anything."""
@@ -242,8 +268,9 @@ class Observation(Facts):
     @override
     def delays_drain(self) -> bool:
         """Only ``concoord drain`` sets a timeout, so a drain by Ray itself is never delayed."""
-        patience_s = min(map(gcs_notes.drain_patience_s, draining_nodes() | gcs_notes.drained_nodes()), default=0.0)
-        return time.monotonic() - (self._observer.drained_since_s or 0.0) < patience_s and self._may_hold("")
+        nodes = draining_nodes() | gcs_notes.drained_nodes()
+        patience_s = min(map(gcs_notes.drain_patience_s, nodes), default=0.0)
+        return self._observer.drained_for_s < patience_s and self._may_hold(_ANY_CLUSTER)
 
     @property
     @override
@@ -254,22 +281,45 @@ class Observation(Facts):
         """Return what the cluster waits for, as a sentence or two."""
         chain = self._observer.chain
         if reason is Reason.HOLDERS:
-            if not (held := sorted(self._holders(cluster_label(self._plan) if desired is DesiredState.LEAVE else ""))):
-                why = "does not answer" if self._uses is None else "has too many holders to list them all"
-                return f"Something may still be held: the ensemble {why}."
-            return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
+            return self._about_holders(cluster_label(self._plan) if desired is DesiredState.LEAVE else _ANY_CLUSTER)
         if reason is Reason.WRITER:
             return "There is no leader." if self.report is None else self.report.error or "The archive is behind."
         if reason is Reason.VACANCY:
             only_calls = desired is DesiredState.CALL
-            why = "it was started with takeover=False or CONCOORD_TAKEOVER=0" if only_calls else "it is drained"
-            return f"No cluster runs the ensemble of {chain}, and this one may not, because {why}."
+            cause = "it was started with takeover=False or CONCOORD_TAKEOVER=0" if only_calls else "it is drained"
+            return f"No cluster runs the ensemble of {chain}, and this one may not, because {cause}."
         if reason is Reason.SUCCESSOR:
             return f"{chain} is being handed over to another cluster."
         if reason is Reason.SETTLED and self._run and self._run.is_guest and self.last is not None:
             later = f"The owner of {chain} has release {self.last.owner.release}, so {RELEASE} can only call it."
             return later if is_older(RELEASE, self.last.owner.release) else ""
         return self._about_silence() if reason is Reason.SILENCE else ""
+
+    def explain_other_owner(self) -> str:
+        """Return why this cluster can neither call the archive's owner nor replace it."""
+        assert self.last is not None
+        name = self._observer.name
+        hosts = ", ".join(self.last.hosts)
+        text = f"{self._observer.chain} belongs to an ensemble that runs in another cluster, on {hosts}"
+        if self.can_call_owner:
+            return f"{text}. Call concoord.shutdown({name!r}) there first, or give another archive=."
+        if not self.last.owner.can_hand_over:
+            return (
+                f"{text}, with a release of concoord_ray before {LAST_RELEASE}, which this cluster can neither call "
+                f"nor follow. Nothing was changed. First update that ensemble to {LAST_RELEASE}."
+            )
+        return (
+            f"{text}, with {self.other_version}. So this cluster cannot call it. To take over now, call "
+            f"concoord.take_over({name!r}) here. Or call concoord.shutdown({name!r}) there, and then "
+            f"concoord.init({name!r}) here again."
+        )
+
+    def _about_holders(self, label: str) -> str:
+        held = sorted(self._holders(label))
+        if not held:
+            cause = "does not answer" if self._uses is None else "has too many holders to list them all"
+            return f"Something may still be held: the ensemble {cause}."
+        return f"Still held: {'; '.join(held[:_NAMED])}{'; and more' if len(held) > _NAMED else ''}."
 
     def _about_silence(self) -> str:
         if self.last is None:

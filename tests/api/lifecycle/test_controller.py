@@ -19,7 +19,7 @@ from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
-from concoord_ray.handover import claiming, controller, observer
+from concoord_ray.handover import claiming, guests, new_runs, observer
 from concoord_ray.handover.controller import Controller
 from concoord_ray.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR
 from concoord_ray.paxos.messages import Role
@@ -125,8 +125,8 @@ def test_a_start_from_a_copy_of_a_living_owners_archive_says_so(
 ) -> None:
     written_by(config, replace(OTHER_OWNER, url=url, settings={} if url else OTHER_OWNER.settings))
     monkeypatch.setattr(claiming, "members_answer", lambda *_: True)
-    monkeypatch.setattr(controller, "_COPY_TIMEOUT_S" if url else "_ANSWER_TIMEOUT_S", 0.0)
-    monkeypatch.setattr(controller, "_ASK_AGAIN_S", 0.0)
+    monkeypatch.setattr(guests, "_COPY_TIMEOUT_S" if url else "_ANSWER_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(guests, "_ASK_AGAIN_S", 0.0)
     with pytest.raises(concoord.ConfigurationError, match=rf"{text}.*recover\('default', source='{config.archive}'"):
         concoord.init(archive=config.archive, timeout_s=1000)
 
@@ -137,13 +137,13 @@ def test_a_start_passes_over_earlier_disks_and_refuses_later_ones(
     written_by(config, OTHER_OWNER)
     arguments: Any = "default", replace(config, storage="/disks"), {}, DesiredState.STAND_BY, math.inf
     monkeypatch.setattr(observer, "find_data", lambda *_: None)
-    monkeypatch.setattr(controller, "find_replaced", lambda *_: (GENERATION, ("archived",)))
-    run = controller.first_run(*arguments)
+    monkeypatch.setattr(new_runs, "find_replaced", lambda *_: (GENERATION, ("archived",)))
+    run = new_runs.first_run(*arguments)
     assert run is not None
     assert run.plan.generation > GENERATION
-    monkeypatch.setattr(controller, "find_replaced", lambda *_: (GENERATION + 1, ("recovered",)))
+    monkeypatch.setattr(new_runs, "find_replaced", lambda *_: (GENERATION + 1, ("recovered",)))
     with pytest.raises(concoord.ConfigurationError, match="has gone on without file://"):
-        controller.first_run(*arguments)
+        new_runs.first_run(*arguments)
 
 
 def test_a_mere_client_needs_an_archive_that_somebody_owns(config: Config) -> None:
