@@ -98,9 +98,9 @@ def test_data_of_a_development_version_are_refused_and_left_alone(
 ) -> None:
     disk = Disk(tmp_path)
     with monkeypatch.context() as earlier:
-        for module in ("snapshot_format", "acceptor_storage"):
+        for module in ("snapshot_format", "watermark"):
             earlier.setattr(f"concoord_ray.disk.{module}.MAGIC", b"concoord")
-        earlier.setattr("concoord_ray.disk.acceptor_storage.check_format", lambda *_: None)
+        earlier.setattr("concoord_ray.disk.watermark.check_format", lambda *_: None)
         directory = disk.vote(0, FIRST) if role is Role.ACCEPTOR else disk.save(0, 50)
     before = {path: path.read_bytes() for path in directory.iterdir()}
     answers.left += [scan(disk)]
