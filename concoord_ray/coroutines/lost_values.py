@@ -2,7 +2,7 @@
 
 The loop holds values in four places: in a frame, in a future, in a callback, and in a task that has not begun. Most of
 those values are used within one command, and may then be anything. So they are looked at only after a snapshot has
-failed, by the sweep that all replicas make in one slot (``state_machine.tables.group_data``).
+failed, by the sweep that all replicas make in one slot (``state_machine.tables.cache_sweep``).
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class CommandCache:
     Results for plain arguments are in ``entries``, and all objects of a class share them, as they share a global. Other
     arguments, such as ``self``, may be the state of an object. Their results are in the ``Record.caches`` of the object
     that was called. A result that no snapshot could hold is remembered only until the end of its command. If that
-    shows only later, ``group_data.Writer.sweep`` drops it.
+    shows only later, ``tables.cache_sweep`` drops it.
     """
 
     #: A hash of the function and of all that it uses, so that an upgrade keeps the results unless that was edited. It

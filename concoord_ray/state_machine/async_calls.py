@@ -20,9 +20,10 @@ from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive,
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import run
+from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
-from concoord_ray.state_machine.tables.user_code import Code, Parts
+from concoord_ray.state_machine.tables.user_code import Code
 
 #: No new round begins after this many steps, which take some 15 ms.
 _STEPS_PER_TURN = 500

@@ -13,7 +13,7 @@ from concoord_ray.state_machine.outbox import Outbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import RevocableGrant, refuse
-from concoord_ray.state_machine.tables.sessions import Session, candidates
+from concoord_ray.state_machine.tables.sessions import Session, seqs_to_check
 
 _CANCELLED = CallCancelled(
     "The call was cancelled: it did not run, or is no longer waiting, or its grant was released. What its method did "
@@ -71,7 +71,7 @@ class Cancellation:
         parked = session.parked
         given_up: dict[int, Waiter] = {}
         for first, last in acks:
-            for seq in candidates(parked, first, last):
+            for seq in seqs_to_check(parked, first, last):
                 if seq in parked:
                     given_up[seq] = parked[seq]
         if not given_up:

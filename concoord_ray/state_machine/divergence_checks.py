@@ -34,11 +34,11 @@ from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import Applied, Divergence
 from concoord_ray.state_machine.state import FirstRun, ReplicatedState
+from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.group_data import rough_size
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS, Mode
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
-from concoord_ray.state_machine.tables.user_code import Parts
 
 #: The methods of shipped classes that call a function of the caller's.
 _CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})

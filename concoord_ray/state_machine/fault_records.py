@@ -2,7 +2,7 @@
 
 A fault record takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
 
-- Caches lose the results that no snapshot can hold (``tables.group_data``).
+- Caches lose the results that no snapshot can hold (``tables.cache_sweep``).
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
 - The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
@@ -195,7 +195,7 @@ class FaultRecords:
             timers.setdefault(state.objects.group(object_id_of(timer)), []).append(timer)
         writer = Writer(state.objects.library, self._effects)
         for group in filter(None, map(state.objects.group, object_ids)):
-            writer.sweep(group, timers.get(group, ()))
+            writer.sweeper.sweep(group, timers.get(group, ()))
 
     # Commands that must not execute.
 

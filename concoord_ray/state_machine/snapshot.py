@@ -168,7 +168,7 @@ def write(
     sizes = Sizes(state.wall_ns / 1e9, draft.largest(len(encoded)))
     head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps, sizes=sizes))
     faults = [fault for group, fault in draft.faults.items() if group.frozen is None]
-    if swept := draft.writer.swept:
+    if swept := draft.writer.sweeper.swept:
         faults.append(FaultRecord((*islice(swept, _SWEPT_GROUPS),), min(swept.values()), _SWEPT, kind=FaultKind.CACHE))
     return Written(ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *pieces)), faults)
 

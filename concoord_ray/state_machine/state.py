@@ -431,7 +431,8 @@ class ReplicatedState(_PlainState, kw_only=True):
             timer.deadline_ns = deadline_ns
             timers.set(timer)
         ended = EndedSessions()
-        ended.restore(*stored.ended_sessions)
+        ended_calls, has_forgotten = stored.ended_sessions
+        ended.restore(ended_calls, has_forgotten=has_forgotten)
         ended.idle = dict.fromkeys(stored.idle_sessions)
         keepers = Keepers()
         keepers.restore(*stored.keepers, stored.keepers_jobs)

@@ -109,7 +109,7 @@ from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
-from concoord_ray.state_machine.tables.group_data import saving
+from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.timers import Timers

@@ -13,7 +13,7 @@ from concoord_ray.objects import Counter, Map
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.runtime.methods import method_flags
 from tests.state_machine.log import calling
-from tests.state_machine.tables.test_object_table import Shelf
+from tests.state_machine.tables.test_method_calls import Shelf
 from tests.support.members import members
 
 

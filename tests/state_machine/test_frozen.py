@@ -24,7 +24,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.snapshots import split_header
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables import group_data
+from concoord_ray.state_machine.tables import group_data, group_picklers
 from concoord_ray.state_machine.tables.answers import refuse
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, calling, creation, refused, result
@@ -158,6 +158,7 @@ def test_an_upgrade_has_the_bytecode_for_a_lambda_that_another_python_has_stored
     account = client.create(load(FIRST).Account)
     with monkeypatch.context() as patch:
         patch.setattr(group_data, "PYTHON", (3, 9))
+        patch.setattr(group_picklers, "PYTHON", (3, 9))
         log.freeze(account)
     client.upgrade(account, load(SECOND).Account)
     assert client.call(account, "steps") == (100,) * 5

@@ -1,5 +1,10 @@
 """The parts of the replicated state: objects, their groups and their code, sessions and deadlines.
 
+``object_table`` keeps the records of the objects. Each of these parts works on it, and uses only those before it:
+``keyed_objects`` finds the object for a family's key, ``argument_decoding`` unpickles a call's arguments,
+``guard_evaluation`` parks a ``@when`` call until its guard holds, ``method_calls`` runs the method, and
+``constructors`` creates objects. ``answers`` encodes each result or error, and ``sessions`` keeps it for a retry.
+
 Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
 it a class is its module and name (``pickling.class_resolution``). A snapshot (``state_machine.snapshot``) keeps three
 things apart:
@@ -12,13 +17,13 @@ things apart:
   (``protocol.tags``).
 
 A group that cannot be loaded keeps its bytes, and one that cannot be pickled is quarantined. An ``upgrade`` writes a
-group's data, loads them with the new code, runs ``migrate`` on that copy, and swaps it in; after a change of Python it
-starts from the bytes. Golden files are in ``tests/formats``.
+group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that copy, and swaps it in;
+after a change of Python it starts from the bytes. Golden files are in ``tests/formats``.
 
 A family is a named object with the code of its class, whose instance keeps only the constructor's arguments
 (``family_records``). A handle ``users[17]`` refers to the family's id and the key, never to an object's id. Its call
 lists the keys that it needs, and ``state_machine.families`` creates the missing objects just before the call. A read
 that finds none is sent again through the log. After each slot, ``state_machine.object_deletion`` asks the objects that
 were touched whether they are as new. One that is counts as an object without a handle: it is deleted at once if it is
-alone in its group, and otherwise when nothing refers to it.
+alone in its group, and otherwise when nothing refers to it (``garbage_collection``).
 """

@@ -43,7 +43,7 @@ class Answer(NamedTuple):
     payload: bytes
     #: In the order in which they were granted.
     grants: tuple[RevocableGrant, ...] = ()
-    #: What the call has printed. It is not in snapshots.
+    #: The text that the call has printed. It is not in snapshots.
     output: bytes = b""
 
 

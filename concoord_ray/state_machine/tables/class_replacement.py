@@ -24,11 +24,13 @@ from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.tables.code_parts import whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
-from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Reference, Writer
+from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
+from concoord_ray.state_machine.tables.group_picklers import Reference
 from concoord_ray.state_machine.tables.groups import Group, Record, Stub
 from concoord_ray.state_machine.tables.object_table import TableEffects
-from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library, whole_digest
+from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library
 
 #: A budget so large that a digest covers the whole value instead of a sample.
 _UNLIMITED = 1 << 40
@@ -41,12 +43,15 @@ def align_classes(group: Group, names: dict[str, Any], library: Library, effects
     instances of the class, without using it in its code. These instances are then converted to the other group's
     version of the class. So keys that were equal in the two groups are still equal after the merge.
     """
-    stored = {full_name: cls for code in group.codes for full_name, cls in code.names.items() if full_name in names}
-    changes = {full_name: names[full_name] for full_name, cls in stored.items() if cls is not names[full_name]}
-    changes = {full_name: cls for full_name, cls in changes.items() if fields_of(cls) == fields_of(stored[full_name])}
-    changes.update((each, names[each]) for each in names if each not in stored and package_of(each) in group.installed)
-    for record in group.objects.values() if changes else ():
-        changes = {full_name: cls for full_name, cls in changes.items() if not record.code.uses(full_name)}
+    own = {full_name: cls for code in group.codes for full_name, cls in code.names.items()}
+    changes = {}
+    for full_name, cls in names.items():
+        if full_name in own:
+            is_other_version = own[full_name] is not cls and fields_of(own[full_name]) == fields_of(cls)
+        else:  # The group may have the class from an installed package, while the other was sent it by value.
+            is_other_version = package_of(full_name) in group.installed
+        if is_other_version and not any(record.code.uses(full_name) for record in group.objects.values()):
+            changes[full_name] = cls
     if changes:
         rebuild = Rebuild([group], library, effects, changes, dict(library.by_id))
         rebuild.swap(rebuild.load_again())
@@ -93,9 +98,13 @@ class Rebuild(Reader):
         self._replaced = b""
         #: The full names of the classes that an upgrade has sent.
         self._upgraded: frozenset[str] = frozenset()
-        self._migrates = self._fills_defaults = False
+        #: Whether a ``migrate`` function will run on the copy.
+        self._migrates = False
+        #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
+        self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
         self._stored = {code.id: code.stored for code in group.codes}
+        #: The group's targets before the swap, in the order in which the copy has theirs.
         self._old_targets: list[Any] = []
         self._object_id = next(iter(group.objects))
 
@@ -128,7 +137,8 @@ class Rebuild(Reader):
             loaded = self.load(group, data)
         for object_id, code in self._code_of.items():
             instance = loaded.instances[object_id]
-            if code.id != group.objects[object_id].code.id and type(instance) not in (code.cls, Blueprint, NoneType):
+            has_new_code = code.id != group.objects[object_id].code.id
+            if has_new_code and type(instance) not in (code.cls, Blueprint, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
         return loaded
 
@@ -167,28 +177,33 @@ class Rebuild(Reader):
 
     def swap(self, loaded: Loaded) -> None:
         """Replace the group's data and code by those of the copy."""
-        group = self.group
-        library = self._library
         for cls in self._table.replacements:
             self._use(cls)
-        for each in self._groups:
-            before = each.codes
-            each.codes = tuple(map(library.retain, self._codes))
-            for code in before:
-                library.release(code)
-            each.add_installed(package for code in each.codes for package in code.stored.installed)
-        for object_id, record in group.objects.items():
-            record.code = library.codes[self._code_of[object_id].id]
-        if group.data is None:
-            new = {identity(old): target for old, target in zip(self._old_targets, loaded.targets, strict=True)}
-            if group.frozen is not None:
-                group.frozen = group.frozen.replaced(lambda target: new[identity(target)])
-            elif new:
-                self._inbound.replace(lambda target: new.get(identity(target), target))
-        elif group.frozen is None:
-            self._inbound.replace(lambda it: loaded.targets[it.index] if type(it) is Stub and group.has(it) else it)
-        for each in self._groups:
-            each.install(*loaded)
+        for group in self._groups:
+            group.set_codes(self._codes, self._library)
+            group.add_installed(package for code in group.codes for package in code.stored.installed)
+        for object_id, record in self.group.objects.items():
+            record.code = self._library.codes[self._code_of[object_id].id]
+        self._redirect_references(loaded.targets)
+        for group in self._groups:
+            group.install(*loaded)
+
+    def _redirect_references(self, new_targets: list[Any]) -> None:
+        """Let sessions and deadlines refer to the waiters, alarms, primitives and grants of the copy."""
+        group = self.group
+
+        def in_place_of_stub(target: Any) -> Any:
+            return new_targets[target.index] if type(target) is Stub and group.has(target) else target
+
+        if group.data is not None:  # The group was not loaded. If it is frozen, ``Group.install`` replaces its stubs.
+            if group.frozen is None:
+                self._inbound.replace(in_place_of_stub)
+            return
+        by_old = {identity(old): new for old, new in zip(self._old_targets, new_targets, strict=True)}
+        if group.frozen is not None:
+            group.frozen = group.frozen.replaced(lambda target: by_old[identity(target)])
+        elif by_old:
+            self._inbound.replace(lambda target: by_old.get(identity(target), target))
 
     @override
     def _prepare(self, group: Group) -> None:
@@ -202,11 +217,15 @@ class Rebuild(Reader):
         # Copy the variables only if no other object uses the new code yet. Otherwise the copies would overwrite values
         # that those other objects rely on.
         if self._replaced and self._codes[0].users == 1:
-            parts = self.parts(self._codes[0])
-            for name in self._stored[self._replaced].changed:
-                if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
-                    parts.assign(name, self._copy(self._replaced, name))
-            del self._parts[self._codes[0]]  # The data may refer to items of the variables.
+            self._carry_over_variables(self._codes[0])
+
+    def _carry_over_variables(self, new_code: Code) -> None:
+        """Give the new code's variables the values that methods have given to those of the replaced code."""
+        parts = self.parts(new_code)
+        for name in self._stored[self._replaced].changed:
+            if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
+                parts.assign(name, self._copy(self._replaced, name))
+        del self._parts[new_code]  # The data may refer to items of the variables, so these must be found again.
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
@@ -235,18 +254,20 @@ class Rebuild(Reader):
         pickled = ChunkedBytes()
         version = sent_version(cls)
         StatePickler(pickled).dump(cls)
-        others = {name: each for name, each in self._names.items() if version is None or name != version.full_name}
+        others = {name: new for name, new in self._names.items() if version is None or name != version.full_name}
         table = ClassTable(self._by_id, [others], replaces=True)
         rebound = table.load(bytes(pickled))
         self._by_id.update(table.received)
         return rebound
 
     def _add(self, code: Code) -> Code:
-        if all(each.id != code.id for each in self._codes):
+        """Add a ``Code`` to those that the group will have, and return it."""
+        if all(known.id != code.id for known in self._codes):
             self._codes.append(code)
         return code
 
     def _use(self, cls: Any) -> Any:
+        """Make sure that the group will have a class among its codes, if it was sent by value. Return the class."""
         version = sent_version(cls)
         if version is not None and all(version.id not in code.classes for code in self._codes):
             self._add(self._library.code_of(cls))
@@ -261,24 +282,26 @@ class Rebuild(Reader):
         key = code_id, reference
         if key not in self._resolved:
             kind, *rest = reference
-            find: Any = {"class": self._class, "part": self._part, "globals": self._globals}[kind]
+            find: Any = {"class": self._resolve_class, "part": self._resolve_part, "globals": self._new_globals}[kind]
             self._resolved[key] = find(code_id, *rest)
         return self._resolved[key]
 
-    def _class(self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...]) -> Any:
+    def _resolve_class(self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...]) -> Any:
+        """Return the new class in place of one that the data refer to; or else the old one, using the new classes."""
         code = self._library.codes[code_id]
-        if name in self._names and (code_id == self._replaced or not name.startswith(LOCAL) or not code.is_runnable):
-            _check_fields(name, fields, self._names[name])
+        # The name of a class that was defined in a function is unique only within one code.
+        may_be_namesake = name.startswith(LOCAL) and code_id != self._replaced and code.is_runnable
+        if name in self._names and not may_be_namesake:
             cls = self._names[name]
-            added = defaults_of(cls).keys() - fields if hasattr(cls, "__dataclass_fields__") else ()
-            if not self._fills_defaults and any(has_fixed_layout(cls) or not hasattr(cls, each) for each in added):
+            _check_fields(name, fields, cls)
+            if not self._fills_defaults and _needs_defaults(cls, fields):
                 raise _NeedsDefaults
             return self._use(cls)
         if not code.is_runnable:
             raise OtherPython(name or code.origin, code.stored.python or (), name)
         return self._use(self._rebound(self._library.load(code).classes[class_id]))
 
-    def _part(self, code_id: bytes, name: str) -> Any:
+    def _resolve_part(self, code_id: bytes, name: str) -> Any:
         """Return the replacement for a function or variable of the old code that the data refer to.
 
         A function is replaced by the new code's function of the same name, and a variable by the new code's variable if
@@ -286,24 +309,29 @@ class Rebuild(Reader):
         """
         for code in self._codes:
             values = self.parts(code).values
+            if name not in values:
+                continue
+            value = values[name]
             # ``migrate`` gets a copy of a collection, so that a failed migration cannot change a collection that other
             # objects share.
-            if name in values and not (self._migrates and isinstance(values[name], Collection)):
-                is_code = type(values[name]) in (FunctionType, ModuleType) and not name.endswith("]")
-                if is_code or self._is_as_before(code_id, name, values[name]):
-                    return values[name]
+            if self._migrates and isinstance(value, Collection):
+                continue
+            is_code = type(value) in (FunctionType, ModuleType) and not name.endswith("]")  # Not an item of a variable.
+            if is_code or self._is_as_before(code_id, name, value):
+                return value
         copy = self._copy(code_id, name)
         if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
             raise WouldShare
         return copy
 
     def _copy(self, code_id: bytes, name: str) -> Any:
+        """Return a copy of a function or variable of the old code; the same copy each time."""
         key = code_id, ("copy", name)
         if key not in self._resolved:
-            self._resolved[key] = self._unpickle(ChunkedBytes.of(self._stored[code_id].copies[name]))[0]
+            self._resolved[key] = self._unpickle_value(self._stored[code_id].copies[name])
         return self._resolved[key]
 
-    def _globals(self, code_id: bytes, name: str) -> dict[str, Any]:
+    def _new_globals(self, code_id: bytes, name: str) -> dict[str, Any]:
         """Return a new dict of globals for functions of the old code.
 
         Unpickling writes to this dict, so the globals of the new code cannot be used.
@@ -318,6 +346,14 @@ class Rebuild(Reader):
         return super()._recompiled(name, python)
 
 
+def _needs_defaults(cls: Any, old_fields: tuple[str, ...]) -> bool:
+    """Return whether a dataclass has new fields whose defaults an old instance cannot get from class attributes."""
+    if not hasattr(cls, "__dataclass_fields__"):
+        return False
+    added = defaults_of(cls).keys() - old_fields
+    return any(has_fixed_layout(cls) or not hasattr(cls, field) for field in added)
+
+
 def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
     """Find a class or function. A suspended task may name one that only another version of asyncio has."""
     try:
@@ -330,7 +366,7 @@ def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
 
 def _union(groups: Sequence[Group]) -> Group:
     objects = {object_id: record for group in groups for object_id, record in group.objects.items()}
-    deleted = {object_id: each for group in groups for object_id, each in group.deleted.items()}
+    deleted = {object_id: former for group in groups for object_id, former in group.deleted.items()}
     return Group(objects, deleted, groups[0].codes)
 
 
@@ -341,7 +377,9 @@ def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
         return
     is_positional = issubclass(cls, tuple) or (has_fixed_layout(cls) and hasattr(cls, "__setstate__"))
     is_key = cls.__hash__ not in (None, object.__hash__)
-    if (is_positional and new[: len(old)] != old) or (is_key and not set(old) <= set(new)):
+    has_moved_field = new[: len(old)] != old
+    has_lost_field = not set(old) <= set(new)
+    if (is_positional and has_moved_field) or (is_key and has_lost_field):
         raise TypeError(
             f"{name} had the fields ({', '.join(old)}) and now has ({', '.join(new)}), so stored values would be mixed "
             f"up. Only add fields, at the end; or give the new class another name, and convert the values in migrate."

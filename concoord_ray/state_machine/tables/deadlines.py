@@ -19,11 +19,11 @@ ON_HOLD_NS = 1 << 62
 class _Deadline(NamedTuple):
     deadline_ns: int
     order: int
-    of: Waiter | Alarm
+    target: Waiter | Alarm
 
     @property
     def is_live(self) -> bool:
-        return self.of.deadline_ns == self.deadline_ns
+        return self.target.deadline_ns == self.deadline_ns
 
 
 class Deadlines:
@@ -49,28 +49,28 @@ class Deadlines:
 
     def live(self) -> list[Waiter | Alarm]:
         """Return the waiters and alarms that have a deadline, in the order in which they come due."""
-        return [timer.of for timer in sorted(self._heap) if timer.is_live]
+        return [timer.target for timer in sorted(self._heap) if timer.is_live]
 
     def reset(self, live: Iterable[Waiter | Alarm]) -> None:
         """Replace all deadlines by those of these waiters and alarms."""
         self._heap = []
-        for each in live:
-            self.set(each)
+        for target in live:
+            self.set(target)
 
     def remove(self, belongs: Callable[[Waiter | Alarm], bool]) -> list[Waiter | Alarm]:
         """Remove and return some waiters and alarms, in the order in which they come due. They keep their deadlines."""
-        found = sorted(timer for timer in self._heap if belongs(timer.of))
-        if orders := {timer.order for timer in found}:
+        removed = sorted(timer for timer in self._heap if belongs(timer.target))
+        if orders := {timer.order for timer in removed}:
             self._heap = [timer for timer in self._heap if timer.order not in orders]
             heapq.heapify(self._heap)
-        return [timer.of for timer in found if timer.is_live]
+        return [timer.target for timer in removed if timer.is_live]
 
-    def set(self, of: Waiter | Alarm) -> None:
+    def set(self, target: Waiter | Alarm) -> None:
         """Add the deadline of a waiter or alarm, if it has one."""
-        if of.deadline_ns is None:
+        if target.deadline_ns is None:
             return
         self.n_set += 1
-        heapq.heappush(self._heap, _Deadline(of.deadline_ns, self.n_set, of))
+        heapq.heappush(self._heap, _Deadline(target.deadline_ns, self.n_set, target))
         if len(self._heap) > self._limit:
             self._heap = [timer for timer in self._heap if timer.is_live]
             heapq.heapify(self._heap)
@@ -80,11 +80,13 @@ class Deadlines:
         """Return the earliest live deadline, None if there is none. ``ON_HOLD_NS`` does not count as a deadline."""
         while self._heap and not self._heap[0].is_live:
             heapq.heappop(self._heap)
-        return self._heap[0].deadline_ns if self._heap and self._heap[0].deadline_ns != ON_HOLD_NS else None
+        if not self._heap or self._heap[0].deadline_ns == ON_HOLD_NS:
+            return None
+        return self._heap[0].deadline_ns
 
     def is_alarm_next(self) -> bool:
         """Return whether the earliest deadline is an alarm's."""
-        return self.next_deadline_ns() is not None and type(self._heap[0].of) is Alarm
+        return self.next_deadline_ns() is not None and type(self._heap[0].target) is Alarm
 
     def horizon_ns(self) -> int | None:
         """Return the time by which about ``_PER_SLOT`` deadlines are due, or None if there are no more than that.
@@ -93,12 +95,14 @@ class Deadlines:
         """
         if self.next_deadline_ns() is None or len(self._heap) <= _PER_SLOT:
             return None
-        if (changes := 2 * self.n_set - len(self._heap)) >= self._stale_at:
-            first = [heapq.heappop(self._heap) for _ in range(_PER_SLOT)]
-            for each in first:
-                heapq.heappush(self._heap, each)
-            self._horizon_ns = first[-1].deadline_ns
-            self._stale_at = changes + _PER_SLOT // 2
+        n_removed = self.n_set - len(self._heap)
+        n_changes = self.n_set + n_removed
+        if n_changes >= self._stale_at:
+            earliest = [heapq.heappop(self._heap) for _ in range(_PER_SLOT)]
+            for deadline in earliest:
+                heapq.heappush(self._heap, deadline)
+            self._horizon_ns = earliest[-1].deadline_ns
+            self._stale_at = n_changes + _PER_SLOT // 2
         return self._horizon_ns
 
     def pop_due(self, now_ns: int) -> Waiter | Alarm | None:
@@ -109,6 +113,6 @@ class Deadlines:
         deadline_ns = self.next_deadline_ns()
         if deadline_ns is None or deadline_ns > now_ns:
             return None
-        due = heapq.heappop(self._heap).of
+        due = heapq.heappop(self._heap).target
         due.deadline_ns = None
         return due

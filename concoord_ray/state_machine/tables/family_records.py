@@ -62,15 +62,16 @@ class Blueprint:
         """Prepare to construct objects of ``cls``. Raises TypeError if its constructor does not take the arguments."""
         self.new = None
         self.is_checked = False
-        for each in dict.fromkeys(self.earlier.values()):
+        for blueprint in dict.fromkeys(self.earlier.values()):
             with contextlib.suppress(TypeError, ValueError):  # If the class refuses them, their objects stay.
-                each.prepare(cls)
+                blueprint.prepare(cls)
         is_ours = cls.__module__.startswith(f"{PACKAGE}.")
         says_when_new = _says_when_new(cls)
         if not self.shared and (says_when_new or is_ours):
             new = self.construct(cls)
             # A map that begins with items cannot tell whether it still has them.
-            self.new = new if says_when_new and (not is_ours or new._is_as_new(new)) else None
+            if says_when_new and (not is_ours or new._is_as_new(new)):
+                self.new = new
             return
         # Any other constructor may have effects, such as timers, so it runs only for a key.
         try:
@@ -85,15 +86,19 @@ class Blueprint:
         earlier = old.earlier
         old.earlier = {}
         self.idle_ttl_s = old.idle_ttl_s
-        self.earlier = {each: born for each in key_texts if (born := earlier.get(each, old)).new is not None}
+        self.earlier = {}
+        for key_text in key_texts:
+            blueprint = earlier.get(key_text, old)
+            if blueprint.new is not None:
+                self.earlier[key_text] = blueprint
 
     def construct(self, cls: type) -> Any:
         """Return a new instance. It gets its own copy of each argument, except for replicated objects."""
         args = self._args
         kwargs = self._kwargs
         if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
-            kept = (*self.shared, *(each for each in (*args, *kwargs.values()) if type(each) is object))
-            args, kwargs = copy.deepcopy((args, kwargs), memo_keeping(kept))
+            sentinels = [argument for argument in (*args, *kwargs.values()) if type(argument) is object]
+            args, kwargs = copy.deepcopy((args, kwargs), memo_keeping((*self.shared, *sentinels)))
         return cls(*args, **kwargs)
 
 

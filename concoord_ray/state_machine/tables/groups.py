@@ -113,17 +113,13 @@ class Frozen(msgspec.Struct):
 
     def replaced(self, replace: Callable[[Any], Any]) -> Frozen:
         """Return a copy in which ``replace`` has been applied to each waiter, alarm, primitive and grant."""
-        return Frozen(
-            self.outcome,
-            self.payload,
-            [replace(target) for target in self.waiters],
-            [replace(target) for target in self.alarms],
-            [(scope, replace(target)) for scope, target in self.holdings],
-            [(session, seq, replace(target)) for session, seq, target in self.grants],
-            [replace(target) for target in self.void_grants],
-            self.new_ids,
-            self.releases,
-            self.shift,
+        return msgspec.structs.replace(
+            self,
+            waiters=[replace(target) for target in self.waiters],
+            alarms=[replace(target) for target in self.alarms],
+            holdings=[(scope, replace(target)) for scope, target in self.holdings],
+            grants=[(session, seq, replace(target)) for session, seq, target in self.grants],
+            void_grants=[replace(target) for target in self.void_grants],
         )
 
 
@@ -222,14 +218,16 @@ class Group:
     ) -> None:
         """Put unpickled data into the group's records. In a frozen group, also replace each ``Stub`` by its target."""
         for object_id, record in self.objects.items():
-            record.instance, record.caches = instances[object_id], caches.get(object_id)
+            record.instance = instances[object_id]
+            record.caches = caches.get(object_id)
             record.tasks = tasks.get(object_id)
             record.guards = guards.get(object_id, record.guards)
             record.guards.object_id = object_id
+            # The class is loaded now, and a shipped one may have more methods than in the release that stored it.
             methods, about = record.code.interface_of(record.info.methods, record.info.about)
             record.info = msgspec.structs.replace(record.info, methods=methods, about=about)
-        for object_id, each in self.deleted.items():
-            self.deleted[object_id] = Deleted.of(each.info, instances.get(object_id))
+        for object_id, deleted in self.deleted.items():
+            self.deleted[object_id] = Deleted.of(deleted.info, instances.get(object_id))
         if self.frozen is not None and self.data is not None:
             self.frozen = self.frozen.replaced(lambda stub: targets[stub.index])
         self.data = None

@@ -30,7 +30,7 @@ class Keepers:
         #: The job of each session that has references, if it is known.
         self.jobs: dict[Any, str] = {}
         #: For each session or job: its references, and whether it is giving each handle to other processes.
-        self._of_session: dict[Keeper, dict[HandleRef, bool]] = {}
+        self._of_keeper: dict[Keeper, dict[HandleRef, bool]] = {}
         #: For each counted object: (session, number) of its references.
         self._on_object: dict[int, dict[tuple[Keeper, int], None]] = {}
 
@@ -40,7 +40,9 @@ class Keepers:
     def stored(self) -> tuple[list[int], list[tuple[Keeper, HandleRef, bool]]]:
         """Return the ids of the counted objects, and all references as (session, reference, is being given)."""
         references = [
-            (session, *each) for session, of_session in self._of_session.items() for each in of_session.items()
+            (keeper, reference, is_giving)
+            for keeper, of_keeper in self._of_keeper.items()
+            for reference, is_giving in of_keeper.items()
         ]
         return list(self._on_object), references
 
@@ -48,7 +50,7 @@ class Keepers:
         self, objects: list[int], references: list[tuple[Keeper, HandleRef, bool]], jobs: dict[int, str]
     ) -> None:
         """Replace the contents by what ``stored`` has returned, and ``jobs``."""
-        self._of_session = {}
+        self._of_keeper = {}
         self._on_object = {object_id: {} for object_id in objects}
         self.jobs = jobs
         for session, reference, is_giving in references:
@@ -56,11 +58,11 @@ class Keepers:
 
     def is_kept(self, object_id: int) -> bool:
         """Return whether an object is permanent, or some session has a reference to it."""
-        return bool(self._on_object.get(object_id, True))
+        return object_id not in self._on_object or bool(self._on_object[object_id])
 
     def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
         """Return the references of a session."""
-        return tuple(self._of_session.get(session, ()))
+        return tuple(self._of_keeper.get(session, ()))
 
     def begin(self, session: int, object_id: int, job: str) -> None:
         """Start counting the references to a new object. The session that created it has the first reference."""
@@ -78,8 +80,8 @@ class Keepers:
         for reference in references:
             if reference.object_id in self._on_object:
                 self._on_object[reference.object_id][session, reference.number] = None
-                of_session = self._of_session.setdefault(session, {})
-                of_session[reference] = is_giving or of_session.get(reference, False)
+                of_keeper = self._of_keeper.setdefault(session, {})
+                of_keeper[reference] = is_giving or of_keeper.get(reference, False)
                 if job:
                     self.jobs[session] = job
 
@@ -92,15 +94,14 @@ class Keepers:
 
     def move(self, session: int, successor: int) -> None:
         """Move the references of a session to the next session of the same process."""
+        job = self.jobs.get(session, "")
         for reference in self.kept_by(session):
-            self.add(
-                successor, (reference,), self.jobs.get(session, ""), is_giving=self._of_session[session][reference]
-            )
+            self.add(successor, (reference,), job, is_giving=self._of_keeper[session][reference])
             self._remove(session, reference)
 
     def let_go(self, session: Keeper, references: Collection[HandleRef]) -> list[int]:
         """Remove references of a session. Return the ids of the objects that have lost their last reference."""
-        gone = [reference for reference in references if reference in self._of_session.get(session, ())]
+        gone = [reference for reference in references if reference in self._of_keeper.get(session, ())]
         for reference in gone:
             self._remove(session, reference)
         return [reference.object_id for reference in gone if not self.is_kept(reference.object_id)]
@@ -110,7 +111,7 @@ class Keepers:
 
         Return the ids of the objects that have lost their last reference.
         """
-        given = [reference.object_id for reference in self.kept_by(session) if self._of_session[session][reference]]
+        given = [reference.object_id for reference in self.kept_by(session) if self._of_keeper[session][reference]]
         self.keep_for(self.jobs.get(session, ""), given)
         return self.let_go(session, self.kept_by(session))
 
@@ -132,7 +133,7 @@ class Keepers:
 
     def _remove(self, session: Keeper, reference: HandleRef) -> None:
         del self._on_object[reference.object_id][session, reference.number]
-        del self._of_session[session][reference]
-        if not self._of_session[session]:
-            del self._of_session[session]
+        del self._of_keeper[session][reference]
+        if not self._of_keeper[session]:
+            del self._of_keeper[session]
             self.jobs.pop(session, None)

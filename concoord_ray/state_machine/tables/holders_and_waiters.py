@@ -22,14 +22,20 @@ from concoord_ray.state_machine.tables.sessions import Session
 MOST_ROWS = 2_000
 _MOST_OBJECTS = 2_000
 
+#: A caller's session and name. A tuple is hashed several times faster than an ``Owner``.
+_Caller = tuple[int, str]
+
 
 def page_in_use(sessions: Iterable[Session], after: int) -> tuple[list[Primitive], int]:
-    """Return what these sessions use of the next objects above the id ``after``, and the next ``after``, or else 0."""
-    primitives = [each for each in in_use(sessions) if each.object_id > after]
+    """Return the primitives that these sessions use, of the next objects above the id ``after``.
+
+    Also return the ``after`` of the next page, which is 0 if this is the last.
+    """
+    primitives = [primitive for primitive in in_use(sessions) if primitive.object_id > after]
     if len(primitives) <= _MOST_OBJECTS:
         return primitives, 0
-    last = sorted([each.object_id for each in primitives])[_MOST_OBJECTS - 1]
-    return [each for each in primitives if each.object_id <= last], last
+    last_id = sorted([primitive.object_id for primitive in primitives])[_MOST_OBJECTS - 1]
+    return [primitive for primitive in primitives if primitive.object_id <= last_id], last_id
 
 
 def uses(
@@ -50,17 +56,25 @@ def uses(
     }
     # Leave out objects without holders or waiters. Such an object can be in ``waits`` because a call that began in it
     # now waits in the queues of other primitives: for several locks, or for the lock of its condition.
-    busy = [each for each, count in waits.items() if count or any(one._held()[0] for one in by_object[each])]
+    busy = [object_id for object_id, n_waiting in waits.items() if n_waiting or _has_holder(by_object[object_id])]
     room = MOST_ROWS
-    first = []
+    reports = []
     for object_id in heapq.nlargest(min(limit, MOST_ROWS), busy, key=waits.__getitem__):
-        found = _use_of(object_id, find(object_id), by_object[object_id], min(limit, room // 2), only)
-        room -= len(found.holders) + len(found.waiting)
-        first.append(found)
-    return len(busy), tuple(first)
+        report = _use_of(object_id, find(object_id), by_object[object_id], min(limit, room // 2), only)
+        room -= len(report.holders) + len(report.waiting)
+        reports.append(report)
+    return len(busy), tuple(reports)
 
 
-def use(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
+def _has_holder(primitives: Iterable[Primitive]) -> bool:
+    for primitive in primitives:
+        n_holders, _ = primitive._held()
+        if n_holders:
+            return True
+    return False
+
+
+def use_of_object(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
     """Return the holders and waiters of one object, ``limit`` of each at most."""
     primitives = [primitive for primitive in in_use(sessions) if primitive.object_id == info.object_id]
     return _use_of(info.object_id, info, primitives, limit)
@@ -69,54 +83,85 @@ def use(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
 def wait_graph(sessions: Iterable[Session], find: Callable[[int], ObjectInfo | None]) -> WaitGraph:
     """Return the holds and waits of the callers that both wait and are waited for. Only those can be in a deadlock."""
     waiting = {session.id: session for session in sessions if session.parked}
-    found_in = filter(None, (primitive._contention() for primitive in in_use(waiting.values())))
-    contentions = list(islice(found_in, _MOST_OBJECTS))
-    holders = {_key(held) for each in contentions for held in each.granter._held()[1]}
-    holding_sessions = waiting.keys() & {session for session, _ in holders}
-    suspects = holders.intersection(_key(each) for one in holding_sessions for each in waiting[one].parked.values())
+    all_contentions = filter(None, (primitive._contention() for primitive in in_use(waiting.values())))
+    contentions = list(islice(all_contentions, _MOST_OBJECTS))
+    is_complete = next(all_contentions, None) is None
+    suspects = _waiting_holders(contentions, waiting)
+    if not suspects:
+        return WaitGraph((), is_complete)
     room = MOST_ROWS
-    is_complete = next(found_in, None) is None
-    found = []
-    for contention in contentions if suspects else ():
+    contended = []
+    for contention in contentions:
         held, needs = _among(contention, suspects)
-        if needs and len(held) + len(needs) > room:
+        if not needs:
+            continue
+        if len(held) + len(needs) > room:
             is_complete = False
-        elif needs:
-            room -= len(held) + len(needs)
-            object_id = contention.granter.object_id
-            reports = tuple(map(holder_report, held)), tuple((waiter_report(each), amount) for each, amount in needs)
-            doubts = contention.has_ttl, contention.may_be_signal
-            found.append(Contended(object_id, *names_of(find(object_id)), *reports, *doubts))
-    return WaitGraph(tuple(found), is_complete)
+            continue
+        room -= len(held) + len(needs)
+        contended.append(_report_on(contention, find(contention.granter.object_id), held, needs))
+    return WaitGraph(tuple(contended), is_complete)
 
 
-def _among(contention: Contention, owners: Container[tuple[int, str]]) -> tuple[list[Held], list[tuple[Waiter, int]]]:
+def _waiting_holders(contentions: Iterable[Contention], waiting: dict[int, Session]) -> set[_Caller]:
+    """Return the callers that hold one of the contended primitives, and have a parked call in these sessions."""
+    holders = {_caller_of(held) for contention in contentions for held in _grants_of(contention)}
+    holding_sessions = waiting.keys() & {session_id for session_id, _ in holders}
+    waiters = (waiter for session_id in holding_sessions for waiter in waiting[session_id].parked.values())
+    return holders.intersection(map(_caller_of, waiters))
+
+
+def _among(contention: Contention, callers: Container[_Caller]) -> tuple[list[Held], list[tuple[Waiter, int]]]:
     """Return the grants of these callers, and their calls that would still wait if all other holders had released.
 
-    Of several calls of one caller, this keeps the one that blocks it, or else the first.
+    Each call comes with the amount that it needs of these grants. Of several calls of one caller, this keeps the one
+    that blocks it, or else the first.
     """
-    held = []
-    of_others = 0
-    for each in contention.granter._held()[1]:
-        if _key(each) in owners:
-            held.append(each)
+    grants = []
+    held_by_others = 0
+    for grant in _grants_of(contention):
+        if _caller_of(grant) in callers:
+            grants.append(grant)
         else:
-            of_others += each.depth
-    total = sum(each.depth for each in held)
-    needs: dict[tuple[int, str], tuple[Waiter, int]] = {}
-    for waiter, amount in contention.needs if held else ():
-        owner = _key(waiter)
-        site = waiter.owner.site
-        is_blocked = site is not None and site.is_blocked
+            held_by_others += grant.depth
+    if not grants:
+        return [], []
+    total = sum(grant.depth for grant in grants)
+    needs: dict[_Caller, tuple[Waiter, int]] = {}
+    for waiter, amount in contention.needs:
+        caller = _caller_of(waiter)
+        needed = amount - held_by_others
         # A call that needs more than is held waits for new permits, and not for a holder.
-        if owner in owners and 0 < amount - of_others <= total and (is_blocked or owner not in needs):
-            needs[owner] = waiter, amount - of_others
-    return held, list(needs.values())
+        if caller not in callers or not 0 < needed <= total:
+            continue
+        site = waiter.owner.site
+        if caller not in needs or (site is not None and site.is_blocked):
+            needs[caller] = waiter, needed
+    return grants, list(needs.values())
 
 
-def _key(who: Held | Waiter) -> tuple[int, str]:
-    """Return what identifies a caller. A tuple is hashed several times faster than an ``Owner``."""
-    return who.owner.session, who.owner.name
+def _report_on(
+    contention: Contention, info: ObjectInfo | None, held: list[Held], needs: list[tuple[Waiter, int]]
+) -> Contended:
+    name, class_name = names_of(info)
+    return Contended(
+        object_id=contention.granter.object_id,
+        name=name,
+        class_name=class_name,
+        holders=tuple(map(holder_report, held)),
+        needs=tuple((waiter_report(waiter), amount) for waiter, amount in needs),
+        has_ttl=contention.has_ttl,
+        may_be_signal=contention.may_be_signal,
+    )
+
+
+def _grants_of(contention: Contention) -> Iterable[Held]:
+    _, grants = contention.granter._held()
+    return grants
+
+
+def _caller_of(call: Held | Waiter) -> _Caller:
+    return call.owner.session, call.owner.name
 
 
 def names_of(info: ObjectInfo | None) -> tuple[str | None, str]:
@@ -137,7 +182,7 @@ def _use_of(
     for primitive in primitives:
         count, held = primitive._held()
         if only is not None:
-            held = [each for each in held if each.owner.session == only]
+            held = [grant for grant in held if grant.owner.session == only]
             count = len(held)
         n_holders += count
         holders += islice(held, limit)
@@ -145,17 +190,25 @@ def _use_of(
             waiting = queue if only is None else [waiter for waiter in queue if waiter.session == only]
             n_waiting += len(waiting)
             waiters += islice(waiting, limit)
-    holders.sort(key=lambda each: each.since_ns)
-    first = tuple(map(holder_report, holders[:limit])), tuple(map(waiter_report, waiters[:limit]))
-    return ObjectUse(object_id, *names_of(info), n_holders, n_waiting, *first)
+    holders.sort(key=lambda grant: grant.since_ns)
+    name, class_name = names_of(info)
+    return ObjectUse(
+        object_id=object_id,
+        name=name,
+        class_name=class_name,
+        n_holders=n_holders,
+        n_waiting=n_waiting,
+        holders=tuple(map(holder_report, holders[:limit])),
+        waiting=tuple(map(waiter_report, waiters[:limit])),
+    )
 
 
 def in_use(sessions: Iterable[Session]) -> dict[Primitive, None]:
     """Return all primitives that these sessions hold or wait for, in deterministic order."""
-    found: dict[Primitive, None] = {}
+    primitives: dict[Primitive, None] = {}
     for session in sessions:
         for held in session.holdings.values():
-            found.update(held)
+            primitives.update(held)
         if session.parked:
-            found.update(dict.fromkeys(waiter.primitive for waiter in session.parked.values()))
-    return found
+            primitives.update(dict.fromkeys(waiter.primitive for waiter in session.parked.values()))
+    return primitives

@@ -105,7 +105,10 @@ class KeyTable:
 
     def expire(self, now_ns: int, ttl_s: float) -> None:
         """Forget the keys that are ``ttl_s`` old, or older."""
-        while (oldest := next(iter(self._all), None)) is not None and now_ns - oldest.used_at_ns >= ttl_s * 1e9:
+        while self._all:
+            oldest = next(iter(self._all))
+            if now_ns - oldest.used_at_ns < ttl_s * 1e9:
+                return
             self._remove(oldest)
 
     def forget(self, object_ids: Iterable[int]) -> None:
@@ -129,13 +132,16 @@ class KeyTable:
         """
         old = old_ensemble.encode()
         new = new_ensemble.encode()
-        for used in self if len(old) == len(new) else ():
+        if len(old) != len(new):
+            return
+        for used in self:
             if used.outcome is not Outcome.PLAIN and used.payload and mentions_objects(used.payload):
                 used.payload = used.payload.replace(old, new)
 
     def _remove(self, used: UsedKey) -> None:
         keys = self._by_object[used.object_id]
-        del keys[used.key], self._all[used]
+        del keys[used.key]
+        del self._all[used]
         if not keys:
             del self._by_object[used.object_id]
         self._large_bytes -= self._large.pop(used, 0)

@@ -45,12 +45,12 @@ class InboundReferences(NamedTuple):
 
     def of(self, group: Group) -> list[Any]:
         """Return the waiters, alarms, primitives and grants of a group that are referred to, without duplicates."""
-        found: list[Any] = []
+        targets: list[Any] = []
         if group.frozen is None:
-            found += filter(group.has, self.all())
+            targets += filter(group.has, self.all())
         else:
-            group.frozen.replaced(found.append)
-        return list({identity(target): target for target in found}.values())
+            group.frozen.replaced(targets.append)  # Only for its visit of each target.
+        return list({identity(target): target for target in targets}.values())
 
     def replace(self, replace: Callable[[Any], Any]) -> None:
         """Make each inbound reference refer to ``replace(target)`` instead of its target."""
@@ -93,6 +93,7 @@ class InboundReferences(NamedTuple):
         ended = []
         for scope, primitive in frozen.holdings:
             session = self.sessions.get(scope.session)
+            # With ``new_ids`` the group is a copy from another state, whose holders are not this one's sessions.
             if session is None or scope.task in session.ended_tasks or frozen.new_ids:
                 ended.append((scope, primitive))
             else:

@@ -15,7 +15,7 @@ from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name
 from concoord_ray.state_machine.tables.groups import Group, Record
-from concoord_ray.state_machine.tables.holders_and_waiters import use
+from concoord_ray.state_machine.tables.holders_and_waiters import use_of_object
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
 
@@ -77,7 +77,7 @@ def describe_object(
     if info is None:
         return no_such_id(command.object_id) if command.object_id else no_such_name(command.name)
     record = objects[info.object_id]
-    object_use = use(sessions, info, command.limit)
+    object_use = use_of_object(sessions, info, command.limit)
     text = "<quarantined>"
     size_bytes = None
     fault = replicated_by_state = ""

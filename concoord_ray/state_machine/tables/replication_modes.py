@@ -35,7 +35,7 @@ _REMEDIES = (
     "Either remove the cause, such as a set of objects that hash by address, id(), or a @readonly method that changes "
     f'the object; or give its class replicate="state", which works up to {MAX_COPY_BYTES >> 20} MB.'
 )
-#: What ``inspect`` and the status say of an object, after its name. The first is said only until the repair.
+#: The text that ``inspect`` and the status show after an object's name. The first is said only until the repair.
 EXPLANATIONS = {
     Mode.DIFFERED_ONCE: (
         f"has differed between the replicas, and waits for a copy. Until then its values may change in a failover. "

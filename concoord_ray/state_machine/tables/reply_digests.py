@@ -1,6 +1,7 @@
-"""The digests of a replica's replies in a slot, which it keeps until the leader has logged its own (Rule R25).
+"""The digests of a replica's replies in a slot, which it keeps until the leader has logged its own.
 
-They are part of the state, so that a snapshot from between the two slots does not escape the check.
+Every execution of a slot is checked against the leader's digests, which come in a later batch (Rule R25). The replica's
+own are part of the state, so that a snapshot from between the two slots does not escape the check.
 
 Only calls that may run code of a user's are digested. The shipped classes answer by the log alone, whatever is
 installed.
@@ -41,25 +42,42 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
         if answer is None:
             return b"waits"
         if answer.outcome is Outcome.RAISED:
-            return error_summary(answer.payload).partition(":")[0].replace(" ", ".").rpartition(".")[2].encode()
+            kind, _, _ = error_summary(answer.payload).partition(":")
+            *_, class_name = kind.replace(" ", ".").split(".")
+            return class_name.encode()
         records = (objects.group(object_id) or Group()).objects.values()
-        hasher = ResultHasher(self.digests.slot, (each.instance for each in records))
+        hasher = ResultHasher(self.digests.slot, (record.instance for record in records))
         summary = hasher.hashed(result)
         if hasher.versions:
             self.digests.versions.setdefault(object_id, {}).update(hasher.versions)
         return summary
 
     def other_replies(self, logged: SlotDigests, objects: ObjectTable) -> Iterator[FaultRecord]:
-        """Yield a fault for each object that has replied otherwise than on the leader. It counts only by Rule R27.
+        """Yield a fault for each object that has replied otherwise than on the leader.
 
-        An object that is deleted or quarantined by now is left out: it is not served, and may have skipped calls.
+        Another reply alone quarantines nothing. The fault counts only if the object's state differs too, and no replica
+        is left that agrees with the log (Rule R27). An object that is deleted or quarantined by now is left out: it is
+        not served, and may have skipped calls.
         """
         own = self.digests
         for object_id, digest in own.by_object.items():
-            if logged.by_object.get(object_id, digest) == digest or (record := objects.find_usable(object_id)) is None:
+            if logged.by_object.get(object_id, digest) == digest:
                 continue
-            theirs = logged.versions.get(object_id, {})
-            if all(theirs.get(name, version) == version for name, version in own.versions.get(object_id, {}).items()):
-                entries = {method: entry for (each, method), entry in self.entries.items() if each == object_id}
-                methods = " or ".join(f"{record.info.class_name}.{method}" for method in entries)
-                yield FaultRecord((object_id,), methods, _CAUSE, own.slot, min(entries.values()), FaultKind.REPLY)
+            record = objects.find_usable(object_id)
+            if record is None or not self._has_same_versions(logged, object_id):
+                continue
+            entries = {method: entry for (called_id, method), entry in self.entries.items() if called_id == object_id}
+            yield FaultRecord(
+                objects=(object_id,),
+                method=" or ".join(f"{record.info.class_name}.{method}" for method in entries),
+                cause=_CAUSE,
+                slot=own.slot,
+                entry=min(entries.values()),
+                kind=FaultKind.REPLY,
+            )
+
+    def _has_same_versions(self, logged: SlotDigests, object_id: int) -> bool:
+        """Return whether the leader has the same versions of the packages on which an object's digest depends."""
+        theirs = logged.versions.get(object_id, {})
+        ours = self.digests.versions.get(object_id, {})
+        return all(theirs.get(name, version) == version for name, version in ours.items())

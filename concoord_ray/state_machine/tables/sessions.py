@@ -23,7 +23,7 @@ from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.tables.answers import Answer
 
 
-def candidates(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
+def seqs_to_check(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
     """Return the numbers to check in order to find all ``seqs`` between ``first`` and ``last``, inclusive.
 
     The result is either the whole range or a filtered copy of ``seqs``, whichever is quicker to go through.
@@ -88,12 +88,13 @@ class EndedSessions:
 
     def calls_of(self, sessions: Iterable[int]) -> dict[int, tuple[Ranges, Ranges]]:
         """Return the seqs of the executed and of the parked calls, for those of these sessions that have ended."""
-        found = {session: self._calls[session] for session in sessions if session in self._calls}
-        return {session: (each.executed.ranges(), each.waited.ranges()) for session, each in found.items()}
+        ended = {session: self._calls[session] for session in sessions if session in self._calls}
+        return {session: (calls.executed.ranges(), calls.waited.ranges()) for session, calls in ended.items()}
 
-    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], has_forgotten: bool = False) -> None:
+    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], *, has_forgotten: bool = False) -> None:
         """Add what ``stored`` or ``calls_of`` has returned."""
-        self._calls.update({session: _EndedCalls(*map(Intervals, both)) for session, both in calls.items()})
+        for session, (executed, waited) in calls.items():
+            self._calls[session] = _EndedCalls(Intervals(executed), Intervals(waited))
         self._has_forgotten |= has_forgotten
 
     def error(self, session: int, seq: int) -> ConcoordError:
@@ -103,7 +104,9 @@ class EndedSessions:
             f"an operator ended it. "
         )
         calls = self._calls.get(session)
-        if self._has_forgotten if calls is None else seq in calls.executed:
+        # A session that is not recorded never existed, unless some were forgotten.
+        may_be_executed = self._has_forgotten if calls is None else seq in calls.executed
+        if may_be_executed:
             return OutcomeUnknown(
                 f"{ended}Call {seq} was, or may have been, executed before that, and its result is gone. Check the "
                 f"object before a retry."
@@ -160,10 +163,11 @@ class Session:
         """Keep the answer to a call until it is acknowledged. Returns by how many bytes the kept answers grew."""
         before = self.answers.get(seq)
         self.answers[seq] = answer
-        size = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
-        more = size if before is None else size - _ANSWER_BYTES - len(before.payload) - len(before.output)
-        self.kept_bytes += more
-        return more
+        added_bytes = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
+        if before is not None:
+            added_bytes -= _ANSWER_BYTES + len(before.payload) + len(before.output)
+        self.kept_bytes += added_bytes
+        return added_bytes
 
     def forget(self, seq: int) -> int:
         """Drop the answer to a call, as if it had none yet. Returns by how many bytes the kept answers shrank."""
@@ -177,7 +181,7 @@ class Session:
         dropped_bytes = 0
         answers = self.answers
         for first, last in acks:
-            for seq in candidates(answers, first, last):
+            for seq in seqs_to_check(answers, first, last):
                 answer = answers.pop(seq, None)
                 if answer is not None:
                     dropped_bytes += _ANSWER_BYTES + len(answer.payload) + len(answer.output)

@@ -32,7 +32,7 @@ class SharedValues:
     """The mutable variables of one class and its helpers that no method has been seen to change."""
 
     def __init__(self, variables: Mapping[str, Any]) -> None:
-        """``variables`` has the values by the names that ``user_code.Parts`` gives them."""
+        """``variables`` has the values by the names that ``code_parts.Parts`` gives them."""
         mutable = ((name, value) for name, value in variables.items() if _is_watched(value))
         #: Each value with its first digest. While this is empty, calls need not call ``check``.
         self.unchanged = {name: (value, _digest(value)) for name, value in islice(mutable, _MOST_VARIABLES)}
@@ -53,7 +53,7 @@ class SharedValues:
 
 
 def _is_watched(value: Any) -> bool:
-    """Leave out the objects of libraries: a logger or a pattern changes by itself, and nobody minds."""
+    """Return whether a value is a container or of a user's class. A library's, as a logger, may change by itself."""
     kind = type(value)
     return issubclass(kind, _CONTAINERS) or (sent_version(kind) is not None and not issubclass(kind, Enum))
 
@@ -63,15 +63,16 @@ def _digest(value: Any) -> bytes:
 
 
 def _warning(name: str) -> str:
+    """Return the warning for a variable with a name such as "shop:Shop.__init__(items)" or "shop:PRICES"."""
     module, _, path = name.rstrip("'").partition(":")
     if path.endswith(")"):
         function, _, variable = path.removesuffix(")").partition("(")
-        what = f"the default or outer variable {variable!r} of {function}"
+        place = f"the default or outer variable {variable!r} of {function}"
     elif "." in path:
-        what = f"the attribute {path}"
+        place = f"the attribute {path}"
     else:
-        what = f"the global {path!r} of the module {module}"
+        place = f"the global {path!r} of the module {module}"
     return (
-        f"Warning: a method has changed {what}. All objects of this class share that value, while each Ray actor would "
-        f"have its own. Unless they should share it, create or copy it in __init__.\n"
+        f"Warning: a method has changed {place}. All objects of this class share that value, while each Ray actor "
+        f"would have its own. Unless they should share it, create or copy it in __init__.\n"
     )

@@ -31,7 +31,8 @@ from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine.tables.answers import Answer, run
 from concoord_ray.state_machine.tables.class_replacement import Rebuild, WouldShare
 from concoord_ray.state_machine.tables.family_records import Blueprint
-from concoord_ray.state_machine.tables.group_data import Loaded, removed_method
+from concoord_ray.state_machine.tables.group_data import Loaded
+from concoord_ray.state_machine.tables.group_picklers import removed_method
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.guard_evaluation import regroup_waiting_calls
 from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
@@ -44,8 +45,11 @@ def is_known(record: Record, command: Upgrade) -> bool:
     For a forced upgrade the result is False, unless the object has had one with this ``upgrade_id`` and this class.
     """
     known = {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
-    is_repeat = command.upgrade_id in known - {b""} and command.about.class_id == record.info.about.class_id
-    return (is_repeat or not command.force) and known.issuperset((command.about.class_id, *command.classes))
+    if command.force:
+        has_had_it = bool(command.upgrade_id) and command.upgrade_id in known
+        if not has_had_it or command.about.class_id != record.info.about.class_id:
+            return False
+    return known.issuperset((command.about.class_id, *command.classes))
 
 
 def is_needed(record: Record, command: Upgrade) -> bool:
@@ -55,8 +59,10 @@ def is_needed(record: Record, command: Upgrade) -> bool:
     present version runs if the object's group has code for another version of Python, because the command brings new
     copies of those classes.
     """
+    if not is_known(record, command):
+        return True
     is_present = command.about.class_id == record.info.about.class_id
-    return not is_known(record, command) or (is_present and not all(code.is_runnable for code in record.group.codes))
+    return is_present and not all(code.is_runnable for code in record.group.codes)
 
 
 def upgrade_objects(
@@ -76,18 +82,20 @@ def _upgrade(records: Sequence[Record], command: Upgrade, library: Library, effe
     migrating = _Migrating(effects)
     mark(command.object_id, "__setstate__")
     try:
-        for code_id, pickled in {command.about.class_id: command.cls, **command.classes, **command.spares}.items():
+        # The objects' new class comes first.
+        pickled_classes = {command.about.class_id: command.cls, **command.classes, **command.spares}
+        for code_id, pickled in pickled_classes.items():
             # Retain each code at once, because a later code may use its classes.
             codes.append(library.retain(library.code_for(code_id, pickled)))
         names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
         copies = []
         by_id = dict(library.by_id)
-        batches = _batches(records, _what_is_alike)
+        batches = _batches(records, _batch_key)
         for batch in batches:  # The loop may append to the list.
             groups = list(dict.fromkeys(record.group for record in batch))
             rebuild = migrating.rebuild = Rebuild(groups, library, effects, names, by_id)
             try:
-                copies.append((rebuild, _migrated(rebuild, batch, command, codes, migrating)))
+                copies.append((rebuild, _load_and_migrate(rebuild, batch, command, codes, migrating)))
             except WouldShare:
                 batches += _batches(batch, attrgetter("group"))
         for record in records:
@@ -110,22 +118,24 @@ def _batches(records: Iterable[Record], key: Callable[[Record], object]) -> list
     return list(by_key.values())
 
 
-def _what_is_alike(record: Record) -> object:
+def _batch_key(record: Record) -> object:
     """Return a value that is equal for groups which one pickle can copy. That is much faster than one for each."""
     group = record.group
     return group.codes if group.data is None and group.frozen is None else group
 
 
 def _is_recompiled(record: Record, command: Upgrade) -> bool:
+    """Return whether an upgrade brings the same source code, compiled by another version of Python."""
     about = record.info.about
     return bool(about.source) and about.source == command.about.source and about.python != command.about.python
 
 
 def _migrates(record: Record, command: Upgrade) -> bool:
+    """Return whether ``migrate`` is to run on an object: not for code that it has had, also under another Python."""
     return not is_known(record, command) and (command.force or not _is_recompiled(record, command))
 
 
-def _migrated(
+def _load_and_migrate(
     rebuild: Rebuild, records: Sequence[Record], command: Upgrade, codes: Sequence[Code], migrating: _Migrating
 ) -> Loaded:
     """Return a copy of the groups of ``records``, in which these have the new class, and are migrated and checked."""
@@ -148,7 +158,7 @@ def _migrated(
             context.run(migrate, (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
         check_picklable(instance, others)
-    deleted = [loaded.instances.get(each) for each in rebuild.group.deleted]
+    deleted = [loaded.instances.get(object_id) for object_id in rebuild.group.deleted]
     _check_timers((*loaded.targets, *migrating.alarms[n_alarms:]), deleted)
     return loaded
 
@@ -157,9 +167,11 @@ def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
     """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``code``."""
     before = record.info.about
     is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
-    version = record.info.version + (_migrates(record, command) or not is_same)
-    others = filter(None, (*command.classes, command.upgrade_id))
-    past_classes = [(before.class_id, record.code.stored.full_name), *((each, "") for each in others)]
+    version = record.info.version
+    if _migrates(record, command) or not is_same:
+        version += 1
+    past_classes = [(before.class_id, record.code.stored.full_name)]
+    past_classes += ((sent_id, "") for sent_id in (*command.classes, command.upgrade_id) if sent_id)
     record.past_classes = tuple(dict.fromkeys((*record.past_classes, *past_classes)))
     methods, about = code.interface_of(command.methods, command.about)
     record.info = msgspec.structs.replace(
@@ -172,19 +184,21 @@ def _check_timers(targets: Iterable[Any], deleted: Iterable[Any]) -> None:
 
     A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
     """
-    never_called = {identity(each) for each in deleted if each is not None}
-    for alarm in targets:
-        if type(alarm) is not Alarm or type(timer := alarm.primitive) is not Timer or not timer.is_pending:
+    never_called = {identity(instance) for instance in deleted if instance is not None}
+    timers = (target.primitive for target in targets if type(target) is Alarm)
+    for timer in timers:
+        if type(timer) is not Timer or not timer.is_pending:
             continue
-        is_called = identity(getattr(timer._callback, "__self__", None)) not in never_called
-        if is_called and (obstacle := _obstacle(timer)):
+        if identity(getattr(timer._callback, "__self__", None)) in never_called:
+            continue
+        if obstacle := _find_obstacle(timer):
             raise TypeError(
                 f"A pending timer could not be called after this upgrade: {obstacle}. Nothing has changed. Keep the "
                 f"method until its timers have run, or let migrate cancel the timer and start another."
             )
 
 
-def _obstacle(timer: Timer) -> str:
+def _find_obstacle(timer: Timer) -> str:
     """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
     if name := removed_method(timer._callback):
         return f"the method {name!r} is gone"
@@ -192,7 +206,9 @@ def _obstacle(timer: Timer) -> str:
     args = timer._args
     keywords = {}
     if type(callback) is partial:
-        callback, args, keywords = callback.func, (*callback.args, *args), callback.keywords
+        args = (*callback.args, *args)
+        keywords = callback.keywords
+        callback = callback.func
     try:
         read_signature(callback, follow_wrapped=False).bind(*args, **keywords)
     except TypeError as error:
@@ -205,7 +221,7 @@ def _obstacle(timer: Timer) -> str:
 class _Migrating(ReadOnlyEffects):
     """The ``Effects`` for ``migrate``, which may change a copy of the group, and start or cancel its timers."""
 
-    #: Has loaded the copy.
+    #: The ``Rebuild`` that has loaded the copy which is being migrated.
     rebuild: Rebuild
 
     def __init__(self, effects: Effects) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
-from concoord_ray.state_machine.tables.user_code import Exports
 from tests.pickling.releases import Load
 from tests.state_machine.log import Log
 
@@ -44,7 +43,7 @@ CHANGES = "item nested moved renamed attribute variable closure default of_funct
 def test_every_change_of_a_variable_outdates_the_exports(load: Load, method: str) -> None:
     client = Log().open()
     shop = client.create(load(SOURCE).Shop)
-    exports = Exports(client.log.machines[0].objects[shop].code)
+    exports = client.log.machines[0].objects[shop].code.find_exports()
     client.call(shop, method)
     assert exports.is_current() is (method == "nothing")
 

@@ -1,0 +1,288 @@
+"""Find and name the functions, class attributes and globals that belong to a user's classes.
+
+The functions and variables of a ``Code`` are its **parts**. Each part has a name, such as "shop:Shop.sell", and the
+pickled data of objects refer to parts by these names. So an upgrade can load the data with new code, even if the old
+code cannot be loaded any more, as under another version of Python.
+"""
+
+from __future__ import annotations
+
+import enum
+import gc
+import operator
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import cached_property, partial
+from itertools import chain, islice
+from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any, NamedTuple, TypeVar
+
+from concoord_ray.pickling.bytecode import bind, variables_of
+from concoord_ray.pickling.code_digests import digest
+from concoord_ray.pickling.code_versions import fields_of, is_dispatcher
+from concoord_ray.pickling.function_caches import CommandCache, StateProperty
+from concoord_ray.pickling.sent_by_value import goes_by_value
+from concoord_ray.pickling.value_parts import PLAIN, is_iterator
+from concoord_ray.runtime.class_members import functions_in, nested_code
+from concoord_ray.runtime.safe_repr import identity
+
+#: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
+_BUDGET = 20_000
+_WHOLE_BUDGET = 200_000
+#: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
+_LEVELS = 3
+#: A container with more items than this is a *large table*, which a copy of a state does not search again.
+_TABLE_ITEMS = 100
+_WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
+_NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
+
+
+class Parts:
+    """Finds the functions and variables of classes, and names them, as in "shop:Shop.sell" or "shop:PRICES"."""
+
+    def __init__(self, classes: Iterable[Any], *, has_items: bool = True) -> None:
+        """Without ``has_items``, the items of containers and the results of caches get no names of their own."""
+        self.values: dict[str, Any] = {}
+        #: The names of the class attributes and globals.
+        self.variables: list[str] = []
+        #: A function that assigns to each of those, and to all else in which code can keep values: the variables of
+        #: closures, the defaults and attributes of functions, and caches.
+        self.setters: dict[str, Callable[[Any], object]] = {}
+        #: The dicts of globals.
+        self.namespaces: dict[str, dict[str, Any]] = {}
+        #: The bytecode of functions, also of nested ones.
+        self.bytecode: dict[str, CodeType] = {}
+        #: For each cached result, and each item in one: the name of the cache's entries, and its key.
+        self.results: dict[str, tuple[str, Any]] = {}
+        self._has_items = has_items
+        #: Views of all that was searched.
+        self._containers: list[Collection[Any]] = []
+        #: The views of large tables, and of the containers in them, are moved here.
+        self._in_tables: list[Collection[Any]] = []
+        self._seen: set[Any] = set()
+        self._functions: list[tuple[str, FunctionType]] = []
+        for cls in classes:
+            if issubclass(type(cls), type):  # A ``TypeVar`` is sent by value too.
+                self._add_class(cls)
+        for name, function in self._functions:  # The loop appends to it.
+            self._add_function(name, function)
+
+    @property
+    def functions(self) -> list[FunctionType]:
+        """The functions that were sent by value, also those inside of wrappers."""
+        return [function for _, function in self._functions]
+
+    def digest(self, name: str) -> bytes:
+        """Return the digest of a variable's value."""
+        return digest(self.values[name], budget=_BUDGET, seed=0)
+
+    def assign(self, name: str, value: Any) -> None:
+        """Set a variable."""
+        self.values[name] = value
+        self.setters[name](value)
+
+    def shareable(self) -> Iterator[tuple[str, Any]]:
+        """Yield (name, value) for each function or variable that pickled data must refer to by name.
+
+        For example, an object that refers to a global list must still share that list after a restore.
+
+        If a value has several names, the shortest comes last.
+        """
+        for name in sorted(self.values, key=len, reverse=True):
+            value = self.values[name]
+            kind = type(value)
+            if issubclass(kind, (FunctionType, ModuleType)):
+                if goes_by_value(value):
+                    yield name, value
+            elif identity(kind) not in PLAIN and not issubclass(kind, (type, TypeVar, tuple, frozenset, enum.Enum)):
+                yield name, value
+
+    def _see_first_time(self, key: Any) -> bool:
+        """Record that the search has met something, and return whether it had not before."""
+        is_new = key not in self._seen
+        self._seen.add(key)
+        return is_new
+
+    def _add_class(self, cls: type) -> None:
+        self._containers += vars(cls).keys(), vars(cls).values()
+        for key, value in sorted(vars(cls).items()):
+            is_internal = key == "_abc_impl" or (key.startswith("_") and key.endswith("_"))
+            if not is_internal or issubclass(type(value), (FunctionType, *_WRAPPERS)):
+                self._add_variable(f"{cls.__module__}:{cls.__qualname__}.", cls, key, value)
+
+    def _add_variable(self, prefix: str, container: Any, key: str, value: Any) -> None:
+        """Add an attribute of a class, or an item of a dict of globals."""
+        if self._see_first_time((identity(container), key)):
+            name = self._add(prefix + key, value)
+            store = operator.setitem if type(container) is dict else setattr
+            if self._add_setter(name, partial(store, container, key)):
+                self.variables.append(name)
+
+    def _add_setter(self, name: str, setter: Callable[[Any], object]) -> bool:
+        """Record how to assign to a part, unless it is code. Return whether it is a variable."""
+        is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
+        if is_variable:
+            self.setters[name] = setter
+        return is_variable
+
+    def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
+        """Add a value and all that is inside it. Return the name that it has got, which is unique."""
+        name = _unused_name(name, self.values)
+        kind = type(value)
+        self.values[name] = value
+        if kind in _WRAPPERS:
+            self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
+        if issubclass(kind, (FunctionType, *_WRAPPERS)):
+            self._note_functions(name, value)
+        elif kind is ModuleType and goes_by_value(value):
+            self._add_module(value)
+        elif levels and self._has_items and (kind is dict or kind is list or kind is tuple):
+            self._add_items(name, value, levels - 1)
+        return name
+
+    def _note_functions(self, name: str, function_or_wrapper: Any) -> None:
+        """List the functions in a value, for ``_add_function``."""
+        for function in functions_in(function_or_wrapper):
+            if goes_by_value(function) and not is_dispatcher(function) and self._see_first_time(identity(function)):
+                self._functions.append((name, function))
+
+    def _add_module(self, module: ModuleType) -> None:
+        self._containers += vars(module).keys(), vars(module).values()
+        for key, value in sorted(vars(module).items()):
+            if not key.startswith("__"):
+                self._add_variable(f"{module.__name__}:", vars(module), key, value)
+
+    def _add_items(self, name: str, container: Any, levels: int) -> None:
+        """Add the items of a dict, list or tuple that are not plain, by names such as "shop:PRICES['tea']"."""
+        is_dict = type(container) is dict
+        first = len(self._containers)
+        self._containers += (container.keys(), container.values()) if is_dict else (container,)
+        for index, (key, item) in enumerate(container.items() if is_dict else enumerate(container)):
+            if identity(type(item)) not in PLAIN:
+                subscript = key if identity(type(key)) in PLAIN else index
+                self._add(f"{name}[{subscript!r}]", item, levels)
+        if len(container) > _TABLE_ITEMS:
+            self._in_tables += self._containers[first:]
+            del self._containers[first:]
+
+    def _add_cache(self, name: str, cache: Any) -> None:
+        """Add the results of a cache. Their names have its version, so that an edited function starts without them."""
+        if type(cache) is not CommandCache or not cache.version or not self._see_first_time(identity(cache)):
+            return
+        name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
+        self._add_setter(name, partial(setattr, cache, "entries"))
+        self._add_setter(self._add(f"{name}.clears", cache.clears), partial(setattr, cache, "clears"))
+        self._containers += vars(cache).values(), dict.keys(cache.entries), dict.values(cache.entries)
+        if not self._has_items:
+            return
+        for key, result in cache.entries.items():
+            if identity(type(result)) not in PLAIN:
+                n_before = len(self.values)
+                self._add(f"{name}[{key!r}]", result)
+                new_names = islice(reversed(self.values), len(self.values) - n_before)
+                self.results |= dict.fromkeys(new_names, (name, key))
+
+    def _add_function(self, name: str, function: FunctionType) -> None:
+        """Add the globals, outer variables, defaults and attributes of a function, and its nested bytecode."""
+        namespace = function.__globals__
+        variables = variables_of(function)
+        prefix = f"{namespace.get('__name__')}:"
+        if self._see_first_time(identity(namespace)):
+            self.namespaces[_unused_name(prefix, self.namespaces)] = namespace
+            self._containers += namespace.keys(), namespace.values()
+        self._containers.append(vars(function).values())
+        for key, value in variables.globals.items():
+            self._add_variable(prefix, namespace, key, value)
+        for key, value in variables.bound.items():
+            self._add_setter(self._add(f"{name}({key})", value), partial(bind, function, key))
+        for key, value in sorted(vars(function).items()):
+            if key == "__wrapped__":
+                self._add_cache(name, value)
+            elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
+                self._add_setter(self._add(f"{name}.{key}", value), partial(setattr, function, key))
+        nested = list(nested_code(function.__code__))
+        totals = Counter(bytecode.co_name for bytecode in nested)
+        # The name includes how many nested functions have the same ``co_name``. So if an edit adds a lambda, the names
+        # of all lambdas in the function change, and none is mistaken for a different one.
+        for bytecode in nested:
+            nested_name = f"{name}/{bytecode.co_name}/{totals[bytecode.co_name]}"
+            self.bytecode[_unused_name(nested_name, self.bytecode)] = bytecode
+
+
+class Exports(Parts):
+    """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
+
+    def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any]) -> None:
+        """``classes`` has the code's classes by the id of their version, and ``names`` those with a name by that."""
+        super().__init__(classes.values())
+        self._code_id = code_id
+        self._classes = classes
+        self._names = names
+        self._outside_tables = _Contents.of(self._searched())
+        self._inside_tables = _Contents.of(self._in_tables)
+        #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
+        self.by_name: dict[int, tuple[Any, Any]] = {}
+
+    def is_current(self, *, in_tables: bool = True) -> bool:
+        """Return whether a new search would find the same. Without ``in_tables``, large tables are not looked at."""
+        if not self._outside_tables.are_still_in(self._searched()):
+            return False
+        return not in_tables or self._inside_tables.are_still_in(self._in_tables)
+
+    def _searched(self) -> list[Collection[Any]]:
+        """Return views of all that was searched outside of large tables, and of all that the functions refer to."""
+        functions = self.functions
+        cells = (cell for function in functions for cell in function.__closure__ or ())
+        return [*self._containers, gc.get_referents(*functions, *cells)]
+
+    @cached_property
+    def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
+        """The id of the code and the reference, by the identity of each class, function and variable."""
+        references: dict[int, tuple[Any, ...]] = {}
+        for name, namespace in self.namespaces.items():
+            references[identity(namespace)] = "globals", name
+        for name, value in self.shareable():
+            references[identity(value)] = "part", name
+        name_of_class = {identity(cls): name for name, cls in self._names.items()}
+        for class_id, cls in self._classes.items():
+            references[identity(cls)] = "class", class_id, name_of_class.get(identity(cls), ""), fields_of(cls)
+        return {address: (self._code_id, reference) for address, reference in references.items()}
+
+    @cached_property
+    def has_collections(self) -> bool:
+        """Whether any part is a builtin collection, for which pickle calls no ``reducer_override``."""
+        return any(type(value) in (list, dict, set, bytearray) for value in self.values.values())
+
+
+class _Contents(NamedTuple):
+    """The items that some containers had at one moment."""
+
+    lengths: list[int]
+    items: list[Any]
+
+    @classmethod
+    def of(cls, containers: list[Collection[Any]]) -> _Contents:
+        """Return the present contents."""
+        return cls(list(map(len, containers)), list(chain.from_iterable(containers)))
+
+    def are_still_in(self, containers: list[Collection[Any]]) -> bool:
+        """Return whether the containers have these very items. No user code runs, as it would for ``==``."""
+        if list(map(len, containers)) != self.lengths:
+            return False
+        return all(map(operator.is_, chain.from_iterable(containers), self.items))
+
+
+def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
+    """Return a digest that also covers where iterators are, such as ``itertools.count``."""
+    return digest(value, budget=budget, seed=0, instead=_position)
+
+
+def _position(value: Any) -> list[Any] | None:
+    """Return the values to digest in place of an iterator; None for any other value."""
+    return list(value.__reduce__()[1:]) if is_iterator(type(value)) else None
+
+
+def _unused_name(name: str, names: Mapping[str, Any]) -> str:
+    while name in names:
+        name += "'"
+    return name

@@ -1,0 +1,96 @@
+"""Constructors, also those that run again for an object that exists."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from concoord_ray.objects import Counter, Semaphore
+from concoord_ray.pickling.values import encode_arguments
+from concoord_ray.protocol.commands import (
+    Construct,
+    Create,
+    Delete,
+    Lookup,
+)
+from concoord_ray.runtime.methods import when
+from tests.state_machine.log import Client, Handle, Log, calling, creation, error, refused, result
+from tests.state_machine.samples import Blocker, Register
+
+
+def test_a_constructor_that_raises_or_waits_or_cannot_be_decoded_leaves_no_object(log: Log, client: Client) -> None:
+    undecodable = Create("r", False, b"id", "X", b"no pickle", {}, b"", "main")
+    commands = creation(Register, "fail", name="r"), creation(Blocker, wait=True, name="r"), undecodable
+    assert [type(error(client.ask(each))) for each in commands][:2] == [ValueError, RuntimeError]
+    assert refused(log.look(Lookup("r"))) == "NoSuchObject"
+    assert log.machines[0].state.sessions[client.session].parked == {}
+    client.create(Register, name="r")
+
+
+def test_a_class_is_dropped_with_its_last_object(log: Log, client: Client) -> None:
+    one, other = client.create(Counter), client.create(Counter)
+    table = log.machines[0].objects
+    client.ask(construct_again(other, 3))
+    client.send(Delete(one))
+    assert refused(client.ask(construct_again(one))) == "NoSuchObject"
+    assert len(table.library.codes) == 1
+    client.send(Delete(other))
+    assert table.library.codes == {}
+
+
+# ``Construct`` runs the constructor of an object again: a new object gets the same id and name.
+
+
+class Gate:
+    """Its guard is true while the given counter is above zero."""
+
+    def __init__(self, counter: Counter) -> None:
+        if counter is None:
+            raise ValueError("no counter")
+        self.counter = counter
+
+    @when(lambda self: self.counter.getvalue() > 0)
+    def enter(self) -> str:
+        return "in"
+
+
+def construct_again(object_id: int, *args: Any, **kwargs: Any) -> Construct:
+    return Construct(object_id, "main", encode_arguments(args, kwargs))
+
+
+def test_a_reconstructed_object_keeps_only_its_id_and_name(client: Client) -> None:
+    counter = client.create(Counter, 5, name="hits")
+    assert result(client.ask(construct_again(counter, 7))) is None
+    assert client.call(counter, "increment") == 8
+    assert result(client.ask(creation(Counter, name="hits", get_if_exists=True))).object_id == counter
+
+
+def test_calls_that_wait_in_a_reconstructed_object_fail(client: Client, other: Client) -> None:
+    semaphore = client.create(Semaphore, 0)
+    seq = other.park(semaphore, "acquire")
+    replies = client.send(construct_again(semaphore, 1))
+    (told,) = [each for each in replies if (each.session, each.seq) == (other.session, seq)]
+    assert refused(told) == "NoSuchObject"
+    assert client.call(semaphore, "acquire") is True
+
+
+def test_a_reconstruction_that_raises_keeps_the_old_object(client: Client) -> None:
+    gate = client.create(Gate, Handle(client.create(Counter, 1)))
+    assert type(error(client.ask(construct_again(gate, None)))) is ValueError
+    assert client.call(gate, "enter") == "in"
+
+
+def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other: Client) -> None:
+    blocker = client.create(Blocker)
+    seq = other.park(blocker, "take_permit")
+    assert type(error(client.ask(construct_again(blocker, wait=True)))) is RuntimeError
+    replies = client.send(calling(blocker, "put_permit"))
+    assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == [True]
+
+
+def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments(client: Client, other: Client) -> None:
+    first, second = client.create(Counter), client.create(Counter)
+    gate = client.create(Gate, Handle(first))
+    client.ask(construct_again(gate, Handle(second)))
+    seq = other.park(gate, "enter")
+    replies = client.send(calling(second, "increment"))
+    assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == ["in"]
