@@ -28,6 +28,7 @@ from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.holders_and_waiters import in_use, page_in_use, uses, wait_graph
 from concoord_ray.state_machine.tables.object_listings import describe_object, list_page
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS
+from concoord_ray.state_machine.tables.sessions import Session
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
@@ -48,11 +49,17 @@ def uses_of_session(
     if session is None:
         text = f"There is no session {session_id}: it has ended, or never was. 'concoord ps' lists those in use."
         return refuse(ConfigurationError(text))
-    found = uses(in_use((session,)) if used is None else used, state.objects.info, limit, session_id)
-    return encode_message(SessionUses(session_id, session.description, len(session.parked), *found))
+    if used is None:
+        used = in_use((session,))
+    n_used, listed = uses(used, state.objects.info, limit, session_id)
+    report = SessionUses(
+        session=session_id, process=session.description, n_waiting=len(session.parked), n_used=n_used, used=listed
+    )
+    return encode_message(report)
 
 
 def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
+    """Answer with an object's ``ObjectInfo``, by id or by name; or with the names of the classes in its group."""
     if command.stored_classes:
         group = state.objects.group(command.object_id)
         return value([] if group is None else group.stored_classes())
@@ -69,45 +76,67 @@ def _list_objects(state: ReplicatedState, command: ListObjects) -> bytes | Answe
 
 
 def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
-    sessions = (each for each in state.sessions.values() if command.session in (0, each.id))
+    """Answer with one page of the holders and waiters, of one session or of all, and with where the next one begins."""
+    sessions: Iterable[Session] = state.sessions.values()
+    if command.session:
+        sessions = [session for session in sessions if session.id == command.session]
     used, after = page_in_use(sessions, command.after)
     if command.session:
         report = uses_of_session(state, command.session, command.limit, used)
         return report if isinstance(report, Answer) else value((report, after))
-    found = uses(used, state.objects.info, command.limit)
-    return value((encode_message(Uses(len(state.objects), len(state.sessions), state.n_parked, *found)), after))
+    n_used, listed = uses(used, state.objects.info, command.limit)
+    page = Uses(
+        n_objects=len(state.objects),
+        n_sessions=len(state.sessions),
+        n_waiting=state.n_parked,
+        n_used=n_used,
+        used=listed,
+    )
+    return value((encode_message(page), after))
 
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
-    def copies_of(group: Group) -> str:
-        by_state = sorted(state.modes_in(group) & BY_STATE)
-        return f"It {EXPLANATIONS[by_state[-1]]}" if by_state else ""
+    def explain_copies(group: Group) -> str:
+        by_state = state.modes_in(group) & BY_STATE
+        return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""  # A declared mode outranks a switched one.
 
-    return describe_object(state.objects, command, state.sessions.values(), copies_of)
+    return describe_object(state.objects, command, state.sessions.values(), explain_copies)
 
 
-def _kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
-    """A recovery into the past may have skipped the client's ensemble. The time of the last recovery applies then."""
-    kept = state.kept_until_ns
-    return value(kept.get(command.ensemble, next(reversed(kept.values()), 0)))
+def _find_kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
+    """Answer with the wall time up to which recoveries have kept the state of the client's ensemble.
+
+    A recovery into the past may have skipped that ensemble. The time of the last recovery applies then.
+    """
+    last_recovery_ns = next(reversed(state.kept_until_ns.values()), 0)
+    return value(state.kept_until_ns.get(command.ensemble, last_recovery_ns))
 
 
 def _has_grants(state: ReplicatedState, command: HasGrants) -> Answer:
+    """Answer whether a session holds anything. One that has ended counts as a holder, unless it expired while idle."""
     session = state.sessions.get(command.session)
-    return value(command.session not in state.ended_sessions.idle if session is None else state.has_grants(session))
+    if session is None:
+        return value(command.session not in state.ended_sessions.idle)
+    return value(state.has_grants(session))
 
 
 def _list_missing_code(state: ReplicatedState, _: ListMissingCode) -> Answer:
-    """Leave out a frozen group that has a suspended object: resuming the group would end that quarantine too."""
+    """Answer with the objects that are quarantined for missing code: a list for each cause, with one id per component.
+
+    A frozen group that has a suspended object is left out, since resuming the group would end that quarantine too.
+    """
     cases = state.quarantines.cases
     records = list(filter(None, map(state.objects.record, cases)))
-    barred = {cases[each.info.object_id].component for each in records if each.suspension and each.group.frozen}
+    left_out = {
+        cases[record.info.object_id].component for record in records if record.suspension and record.group.frozen
+    }
     by_cause: dict[str, dict[int, int]] = {}
-    for object_id in (each.info.object_id for each in records):
-        case = cases[object_id]
-        if case.fault.is_missing_code and case.component not in barred:
-            by_cause.setdefault(case.fault.cause, {}).setdefault(case.component, object_id)
-    return value([list(each.values()) for each in by_cause.values()])
+    for record in records:
+        case = cases[record.info.object_id]
+        if case.fault.is_missing_code and case.component not in left_out:
+            by_component = by_cause.setdefault(case.fault.cause, {})
+            by_component.setdefault(case.component, record.info.object_id)
+    return value([list(by_component.values()) for by_component in by_cause.values()])
 
 
 def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
@@ -121,7 +150,7 @@ def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
 _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     Lookup: _look_up,
     ListObjects: _list_objects,
-    KeptUntil: _kept_until,
+    KeptUntil: _find_kept_until,
     HasGrants: _has_grants,
     ListMissingCode: _list_missing_code,
     ListUses: _list_uses,

@@ -290,7 +290,7 @@ class StateCopies:
         try:
             part = _CopiedGroup(*_ids_of(group), *writer.write_copy(group, targets))
         except SnapshotFailed as error:
-            fault = replace(snapshot.fault_of(error, group), slot=state.next_slot - 1, entry=AFTER_ENTRIES)
+            fault = replace(snapshot.pickling_fault(error, group), slot=state.next_slot - 1, entry=AFTER_ENTRIES)
             raise CannotExecute(fault) from error
         # A call is noted after the objects among its arguments, and it is the call that has to be undone.
         called = [object_id for object_id in reversed(state.copied) if object_id in group.objects]

@@ -54,6 +54,8 @@ _CORE_LENGTH = struct.Struct(">Q")
 _GAPS_IN_HEADER = 16
 _GAP_CHARACTERS = 1000
 _SIZES_IN_HEADER = 50
+#: The ``ObjectSize.object_id`` of the core, which belongs to no object.
+_CORE_ID = 0
 #: ``FaultRecord.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
 REFUSED_BY_PICKLE = "pickling"
 #: One fault record has at most this many groups swept, since calls wait meanwhile.
@@ -66,6 +68,8 @@ _T = TypeVar("_T")
 
 
 class _StoredObject(msgspec.Struct, array_like=True):
+    """An object's ``ObjectInfo`` and ``Record``, without its instance."""
+
     id: int
     name: str | None
     #: Index in ``_Core.interfaces``.
@@ -87,6 +91,8 @@ class _StoredObject(msgspec.Struct, array_like=True):
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
+    """A ``Group`` without its data, which follow the core and have ``size_bytes``."""
+
     objects: list[_StoredObject]
     codes: list[bytes]
     installed: tuple[str, ...]
@@ -97,11 +103,17 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     gap: str = ""
 
 
-#: (class name, flags by method, ``About``), which is stored once for all objects of a class.
-_Interface = tuple[str, dict[str, int], About]
+class _Interface(NamedTuple):
+    """The part of an ``ObjectInfo`` that is stored once for all objects of a class."""
+
+    class_name: str
+    methods: dict[str, int]
+    about: About
 
 
 class _Core(msgspec.Struct, kw_only=True):
+    """All of a snapshot between its header and the groups' data."""
+
     state: StoredState
     next_object: int
     #: The objects in which guarded calls wait.
@@ -112,6 +124,8 @@ class _Core(msgspec.Struct, kw_only=True):
 
 
 class _ExportedGroup(msgspec.Struct, array_like=True):
+    """The content of ``Reinstate.group``."""
+
     group: _StoredGroup
     interfaces: list[_Interface]
     codes: list[StoredCode]
@@ -145,15 +159,15 @@ def write(
     table = state.objects
     draft = _Draft(table, effects, omit)
     try:
-        # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add``
-        # collects the codes that the groups use, and ``stored`` collects their interfaces.
-        stored_state = state.to_stored(draft.target_key)
+        # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add_group``
+        # collects the codes that the groups use, and ``store_group`` collects their interfaces.
+        stored_state = state.to_stored(draft.targets.key_of)
         for group in table.groups():
-            draft.add(group)
-        codes = draft.codes(table.library.codes.values())
+            draft.add_group(group)
+        codes = draft.pickle_codes(table.library.codes.values())
     finally:
         mark(0, "")
-    groups = list(map(draft.stored, draft.data))
+    groups = list(map(draft.store_group, draft.data))
     core = _Core(
         state=stored_state,
         next_object=table.next_id,
@@ -162,120 +176,141 @@ def write(
         interfaces=draft.interfaces,
         codes=codes,
     )
-    gaps = tuple(islice(dict.fromkeys(each.gap for each in groups if each.gap), _GAPS_IN_HEADER))
-    encoded = encode_message(core)
-    pieces = (piece for data in draft.data.values() for piece in data.pieces)
-    sizes = Sizes(state.wall_ns / 1e9, draft.largest(len(encoded)))
-    head = encode_header(SnapshotHeader(state.ensemble, state.next_slot, extra, gaps=gaps, sizes=sizes))
-    faults = [fault for group, fault in draft.faults.items() if group.frozen is None]
-    if swept := draft.writer.sweeper.swept:
-        faults.append(FaultRecord((*islice(swept, _SWEPT_GROUPS),), min(swept.values()), _SWEPT, kind=FaultKind.CACHE))
-    return Written(ChunkedBytes((head + _CORE_LENGTH.pack(len(encoded)), encoded, *pieces)), faults)
+    encoded_core = encode_message(core)
+    gaps = dict.fromkeys(group.gap for group in groups if group.gap)
+    header = SnapshotHeader(
+        ensemble=state.ensemble,
+        next_slot=state.next_slot,
+        extra=extra,
+        gaps=tuple(islice(gaps, _GAPS_IN_HEADER)),
+        sizes=Sizes(state.wall_ns / 1e9, _find_largest(table, draft.data, len(encoded_core))),
+    )
+    pieces = [encode_header(header) + _CORE_LENGTH.pack(len(encoded_core)), encoded_core]
+    for data in draft.data.values():
+        pieces += data.pieces
+    return Written(ChunkedBytes(pieces), draft.list_faults())
 
 
-def fault_of(error: SnapshotFailed, group: Group) -> FaultRecord:
-    """Return the fault of a group that pickle has refused."""
-    text = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS].encode(errors="backslashreplace").decode()
-    blamed = error.object_id if error.object_id in group.objects else next(iter(group.objects))
-    return FaultRecord((blamed,), REFUSED_BY_PICKLE, text, kind=FaultKind.PICKLING)
+def _find_largest(table: ObjectTable, data: dict[Group, ChunkedBytes], core_bytes: int) -> tuple[ObjectSize, ...]:
+    """Return the largest groups and families, for the status.
 
-
-def copy_group(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
-    """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
-    draft = _Draft(table, effects, ())
-    draft.add(group)
-    library = Library(draft.codes(group.codes))
-    return _group(draft.stored(group), draft.data[group], draft.interfaces, library)
-
-
-def export_groups(groups: Sequence[Group], table: ObjectTable, effects: TableEffects) -> bytes:
-    """Return frozen groups with their code as bytes, for ``import_groups``."""
-    draft = _Draft(table, effects, ())
-    for group in groups:
-        draft.add(group)
-    codes = draft.codes(dict.fromkeys(code for group in groups for code in group.codes))
-    (first, data), *others = ((draft.stored(group), bytes(draft.data[group])) for group in groups)
-    return encode_message(_ExportedGroup(first, draft.interfaces, codes, data, others))
-
-
-def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list[Group]:
-    """Decode the result of ``export_groups`` to frozen groups that are not loaded. Raises ValueError or LookupError.
-
-    The objects get new ids, from ``first_id`` on. The one that had ``former_id`` is called ``name``. If it is a family,
-    the objects for its keys belong to it again. All other objects get no name.
+    One object stands for each group: a family, else a named object, else any. A key's group also counts for its family.
     """
-    found = _decode_exported(data)
-    parts = [(found.group, found.data), *found.others]
-    library = Library(found.codes)
-    groups = []
-    objects = [each for stored, _ in parts for each in stored.objects]
-    if not any(each.id == former_id and each.code is not None for each in objects):
-        raise ValueError("it lacks the object")
-    all_ids = {each.id: object_id for object_id, each in enumerate(objects, first_id)}
-    for stored, pickled in parts:
-        if stored.frozen is None:
-            raise ValueError("it is not frozen")
-        new_ids = {each.id: all_ids[each.id] for each in stored.objects}
-        for each in stored.objects:
-            each.family, each.key_text = (all_ids[former_id], each.key_text) if each.family == former_id else (0, "")
-            each.name = keyed_name(name, each.key_text) if each.key_text else name if each.id == former_id else None
-            each.id = new_ids[each.id]
-            each.shards = ()
-        stored.frozen = stored.frozen.replaced(partial(_renumbered, new_ids))
-        stored.frozen.new_ids = new_ids
-        stored.frozen.grants = []
-        stored.unreached = ()
-        groups.append(_group(stored, ChunkedBytes.of(pickled), found.interfaces, library))
-    return groups
+    sizes = Counter({_CORE_ID: core_bytes})
+    n_objects = Counter[int]()
+    for group, pickled in data.items():
+        infos = (record.info for record in group.objects.values())
+        head = max(infos, key=lambda info: (info.is_family, bool(info.name)))
+        counted_ids = (head.family, head.object_id) if head.key_text else (head.object_id,)
+        for object_id in counted_ids:
+            sizes[object_id] += len(pickled)
+            n_objects[object_id] += len(group.objects) - 1 if head.is_family else len(group.objects)
+    largest = []
+    for object_id, size_bytes in sizes.most_common(_SIZES_IN_HEADER):
+        name, class_name = names_of(table.info(object_id))
+        largest.append(
+            ObjectSize(
+                object_id=object_id,
+                name=name,
+                class_name=class_name,
+                size_bytes=size_bytes,
+                n_objects=n_objects[object_id],
+            )
+        )
+    return tuple(largest)
 
 
-def _renumbered(new_ids: dict[int, int], target: TargetKey) -> TargetKey:
-    return new_ids.get(target[0], next(iter(new_ids.values()))), target[1]
+def pickling_fault(error: SnapshotFailed, group: Group) -> FaultRecord:
+    """Return the fault of a group that pickle has refused."""
+    cause = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS]
+    cause = cause.encode(errors="backslashreplace").decode()  # MessagePack cannot hold a lone surrogate.
+    blamed_id = error.object_id if error.object_id in group.objects else next(iter(group.objects))
+    return FaultRecord((blamed_id,), REFUSED_BY_PICKLE, cause, kind=FaultKind.PICKLING)
+
+
+class TargetIndex:
+    """Numbers the targets in each group: the waiters, alarms, primitives and grants that are referred to."""
+
+    def __init__(self, table: ObjectTable) -> None:
+        self._table = table
+        self._by_group: dict[Group | None, list[Any]] = {}
+        #: The index of each target in the list of its group, by the target's identity.
+        self._indexes: dict[int, int] = {}
+
+    def key_of(self, target: Any) -> TargetKey:
+        """Return the key under which a target is stored, and add the target to its group's list if it is new."""
+        object_id = object_id_of(target)
+        group = self._table.group(object_id)
+        if type(target) is Stub and group is not None:  # The group is not loaded, so its data keep their numbering.
+            return object_id, target.index
+        index = self._indexes.get(identity(target))
+        if index is None:
+            targets = self._by_group.setdefault(group, [])  # Targets whose group is gone are restored as stubs.
+            index = self._indexes[identity(target)] = len(targets)
+            targets.append(target)
+        return object_id, index
+
+    def of(self, group: Group) -> list[Any]:
+        """Return the targets of a group, in the order of their indexes."""
+        return self._by_group.get(group, [])
 
 
 class _Draft:
     """A snapshot that is being written."""
 
     def __init__(self, table: ObjectTable, effects: TableEffects, omit: Sequence[FaultRecord]) -> None:
-        self._table = table
-        self.writer = Writer(table.library, effects)
-        #: For each group: (index, target) by the identity of the target.
-        self._targets: dict[Group | None, dict[int, tuple[int, Any]]] = {}
+        self._writer = Writer(table.library, effects)
+        self.targets = TargetIndex(table)
+        #: The pickled data of each group that was added.
+        self.data: dict[Group, ChunkedBytes] = {}
+        self.interfaces: list[_Interface] = []
+        #: The index in ``interfaces``, by class name and by the identities of the other two fields.
+        self._interface_indexes: dict[tuple[str, int, int], int] = {}
+        #: The ``Frozen`` record of each frozen group, with a key in place of each target.
         self._frozen: dict[Group, Frozen] = {}
-        self._interfaces: dict[tuple[str, int, int], int] = {}
         #: For each code, the groups that use it. They all get a gap if the code cannot be pickled.
         self._users: dict[Code, list[Group]] = {}
+        #: The identities of the replicated objects.
         self._instances: set[int] = set()
-        self.interfaces: list[_Interface] = []
-        self.data: dict[Group, ChunkedBytes] = {}
         #: The fault of each group that could not be pickled, or whose pickle could not be loaded again.
-        self.faults = {
-            group: fault for fault in omit if (group := table.group(fault.objects[0])) and group.data is None
-        }
-        self._with_gaps = set(self.faults)
+        self._faults: dict[Group, FaultRecord] = {}
+        for fault in omit:
+            group = table.group(fault.objects[0])
+            if group is not None and group.data is None:
+                self._faults[group] = fault
+        self._with_gaps = set(self._faults)
 
-    def target_key(self, target: Any) -> TargetKey:
-        object_id = object_id_of(target)
-        group = self._table.group(object_id)
-        if type(target) is Stub and group is not None:
-            return object_id, target.index
-        targets = self._targets.setdefault(group, {})  # Targets whose group is gone are restored as stubs.
-        return object_id, targets.setdefault(identity(target), (len(targets), target))[0]
-
-    def add(self, group: Group) -> None:
-        """Pickle a group's data."""
+    def add_group(self, group: Group) -> None:
+        """Pickle a group's data. Those of a group that is not loaded are taken as they are."""
         if group.frozen is not None:
-            self._frozen[group] = group.frozen.replaced(self.target_key)
+            self._frozen[group] = group.frozen.replaced(self.targets.key_of)
         data = group.data
-        if data is None and group not in self.faults:
-            targets = [target for _, target in self._targets.get(group, {}).values()]
-            data = self._as_far_as_possible(partial(self.writer.write, group, targets), [group])
+        if data is None and group not in self._faults:
+            data = self._write_what_can_be(partial(self._writer.write, group, self.targets.of(group)), [group])
         self.data[group] = data or ChunkedBytes()
-        for code in group.codes if data else ():
-            self._users.setdefault(code, []).append(group)
+        if data:
+            for code in group.codes:
+                self._users.setdefault(code, []).append(group)
         self._instances.update(identity(record.instance) for record in group.objects.values())
 
-    def _as_far_as_possible(self, write: Callable[..., _T], groups: list[Group]) -> _T | None:
+    def pickle_codes(self, codes: Iterable[Code]) -> list[StoredCode]:
+        """Pickle the codes that the groups use, with their present variables. Call this after all groups were added."""
+        return [self._pickle_code(code, self._users[code]) if code in self._users else code.stored for code in codes]
+
+    def _pickle_code(self, code: Code, users: list[Group]) -> StoredCode:
+        def is_of_group(obj: Any) -> bool:
+            return identity(obj) in self._instances or issubclass(type(obj), Primitive)
+
+        loaded = [group for group in users if group.data is None]
+        first_user = (loaded or users)[0]
+        stored = self._write_what_can_be(partial(self._writer.write_code, code, first_user, is_of_group), loaded)
+        if stored is not None:
+            return stored
+        for group in loaded:  # Their data may refer to variables that the code, as it was last stored, does not have.
+            self.data[group] = ChunkedBytes()
+        return code.stored
+
+    def _write_what_can_be(self, write: Callable[..., _T], groups: list[Group]) -> _T | None:
         """Return ``write()``. If that fails, record a fault for ``groups``, and try ``write(drops=True)``.
 
         The second attempt writes None in place of values that cannot be pickled. Returns None if it fails too.
@@ -284,72 +319,65 @@ class _Draft:
             return write()
         except SnapshotFailed as error:
             for group in groups:
-                self.faults.setdefault(group, fault_of(error, group))
-        self.writer.dropped.clear()
+                self._faults.setdefault(group, pickling_fault(error, group))
+        self._writer.dropped.clear()
         try:
             written = write(drops=True)
         except SnapshotFailed:
             written = None
-        if written is None or self.writer.dropped:  # Otherwise nothing is missing: only unpickling has failed.
+        if written is None or self._writer.dropped:  # Otherwise nothing is missing: only unpickling has failed.
             self._with_gaps.update(groups)
         return written
 
-    def stored(self, group: Group) -> _StoredGroup:
-        """Return the entry in the snapshot's core for a group that was passed to ``add``. Call this after ``codes``."""
-        objects = [self._object(each.info) for each in group.deleted.values()]
-        for each in group.objects.values():
-            stored = self._object(each.info, each.code.id, each.past_classes, each.timer_failure, each.suspension)
-            stored.created_ns = each.created_ns
-            stored.creator = each.creator
+    def store_group(self, group: Group) -> _StoredGroup:
+        """Return the core's entry for a group that was added. Call this after ``pickle_codes``, which may add gaps."""
+        objects = [self._store_info(deleted.info) for deleted in group.deleted.values()]
+        for record in group.objects.values():
+            stored = self._store_info(record.info)
+            stored.code = record.code.id
+            stored.past_classes = record.past_classes
+            stored.timer_failure = record.timer_failure
+            stored.suspension = record.suspension
+            stored.created_ns = record.created_ns
+            stored.creator = record.creator
             objects.append(stored)
-        codes = [code.id for code in group.codes]
-        frozen = self._frozen.get(group)
-        size_bytes = len(self.data[group])
-        gap = str(self.faults[group]) if group in self._with_gaps else group.gap
         return _StoredGroup(
-            objects, codes, group.installed, size_bytes, frozen, group.until_search, group.unreached, gap
+            objects=objects,
+            codes=[code.id for code in group.codes],
+            installed=group.installed,
+            size_bytes=len(self.data[group]),
+            frozen=self._frozen.get(group),
+            until_search=group.until_search,
+            unreached=group.unreached,
+            gap=str(self._faults[group]) if group in self._with_gaps else group.gap,
         )
 
-    def _object(self, info: ObjectInfo, *more: Any) -> _StoredObject:
+    def _store_info(self, info: ObjectInfo) -> _StoredObject:
         key = info.class_name, identity(info.methods), identity(info.about)
-        if key not in self._interfaces:
-            self._interfaces[key] = len(self.interfaces)
-            self.interfaces.append((info.class_name, info.methods, info.about))
-        stored = _StoredObject(info.object_id, info.name, self._interfaces[key], info.given, info.version, *more)
-        stored.family = info.family
-        stored.key_text = info.key_text
-        stored.ensembles = info.ensembles
-        stored.shards = info.shards
-        stored.is_closed = info.is_closed
-        return stored
-
-    def largest(self, core_bytes: int) -> tuple[ObjectSize, ...]:
-        """Return the largest groups and families. A group counts for its family, or else for its first named object."""
-        sizes = Counter({0: core_bytes})
-        counts = Counter[int]()
-        for group, data in self.data.items():
-            info = max((each.info for each in group.objects.values()), key=lambda it: (it.is_family, bool(it.name)))
-            for object_id in filter(None, dict.fromkeys((info.family, info.object_id))):
-                sizes[object_id] += len(data)
-                counts[object_id] += len(group.objects) - info.is_family
-        found = ((each, self._table.info(each), size) for each, size in sizes.most_common(_SIZES_IN_HEADER))
-        return tuple(ObjectSize(each, *names_of(info), size, counts[each]) for each, info, size in found)
-
-    def codes(self, codes: Iterable[Code]) -> list[StoredCode]:
-        """Pickle code. Call this after all groups were added."""
-        return [self._code(code, self._users[code]) if code in self._users else code.stored for code in codes]
-
-    def _code(self, code: Code, users: list[Group]) -> StoredCode:
-        def is_of_group(obj: Any) -> bool:
-            return identity(obj) in self._instances or issubclass(type(obj), Primitive)
-
-        loaded = [group for group in users if group.data is None]
-        stored = self._as_far_as_possible(
-            partial(self.writer.write_code, code, (loaded or users)[0], is_of_group), loaded
+        if key not in self._interface_indexes:
+            self._interface_indexes[key] = len(self.interfaces)
+            self.interfaces.append(_Interface(info.class_name, info.methods, info.about))
+        return _StoredObject(
+            id=info.object_id,
+            name=info.name,
+            interface=self._interface_indexes[key],
+            given=info.given,
+            version=info.version,
+            family=info.family,
+            key_text=info.key_text,
+            ensembles=info.ensembles,
+            shards=info.shards,
+            is_closed=info.is_closed,
         )
-        if stored is None:  # The data may refer to variables that the code, as it was last stored, does not have.
-            self.data.update((group, ChunkedBytes()) for group in loaded)
-        return stored or code.stored
+
+    def list_faults(self) -> list[FaultRecord]:
+        """Return ``Written.faults``. A frozen group has had its fault record already."""
+        faults = [fault for group, fault in self._faults.items() if group.frozen is None]
+        swept = self._writer.sweeper.swept
+        if swept:
+            object_ids = tuple(islice(swept, _SWEPT_GROUPS))
+            faults.append(FaultRecord(object_ids, min(swept.values()), _SWEPT, kind=FaultKind.CACHE))
+        return faults
 
 
 # Reading.
@@ -359,89 +387,217 @@ class _Draft:
 def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> ReplicatedState:
     """Return the state in a snapshot, with all groups still pickled. Raises SnapshotUnusable."""
     chunks = ChunkedBytes.of(data)
-    head, at = split_header(chunks)
-    if head.ensemble != ensemble:
-        raise SnapshotUnusable(f"This is a snapshot of the ensemble {head.ensemble}, not of {ensemble}.")
+    header, offset = split_header(chunks)
+    if header.ensemble != ensemble:
+        raise SnapshotUnusable(f"This is a snapshot of the ensemble {header.ensemble}, not of {ensemble}.")
     try:
-        (size,) = _CORE_LENGTH.unpack(chunks.cut(at, _CORE_LENGTH.size))
-        core = _decode_core(chunks.cut(at + _CORE_LENGTH.size, size))
+        (core_bytes,) = _CORE_LENGTH.unpack(chunks.cut(offset, _CORE_LENGTH.size))
+        offset += _CORE_LENGTH.size
+        core = _decode_core(chunks.cut(offset, core_bytes))
+        offset += core_bytes
     except (struct.error, ValueError) as error:  # ValueError: also msgspec's errors.
-        raise SnapshotUnusable(f"The snapshot of slot {head.next_slot} is damaged: {error}") from error
-    at += _CORE_LENGTH.size + size
+        raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} is damaged: {error}") from error
     table = ObjectTable(ensemble, effects, Library(core.codes))
     records: list[Record] = []
     for stored in core.groups:
-        group = _group(stored, chunks.section(at, stored.size_bytes), core.interfaces, table.library)
+        group = _restore_group(stored, chunks.section(offset, stored.size_bytes), core.interfaces, table.library)
         records += group.objects.values()
-        at += stored.size_bytes
+        offset += stored.size_bytes
         for code in group.codes:
             table.library.retain(code)
-    if at != len(chunks):
-        raise SnapshotUnusable(f"The snapshot of slot {head.next_slot} has {len(chunks)} bytes instead of {at}.")
+    if offset != len(chunks):
+        raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} has {len(chunks)} bytes instead of {offset}.")
     table.restore(records, core.next_object)
     state = ReplicatedState.from_stored(core.state, table)
     state.guards.restore(core.waiting)
     return state
 
 
-def _group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
-    codes = tuple(library.codes[code_id] for code_id in stored.codes)
-    frozen = None if stored.frozen is None else stored.frozen.replaced(lambda target: Stub(*target))
-    group = Group({}, {}, codes, stored.installed, data, stored.gap, frozen, stored.until_search, stored.unreached)
-    for each in stored.objects:
-        class_name, methods, about = interfaces[each.interface]
-        of_family = each.family, each.key_text, each.ensembles, each.shards, each.is_closed
-        info = ObjectInfo(each.id, each.name, class_name, methods, each.given, about, each.version, *of_family)
-        if each.code is None:
-            group.deleted[each.id] = Deleted.of(info)
+def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
+    """Return a group with its records, and with its data still pickled."""
+    group = Group(
+        codes=tuple(library.codes[code_id] for code_id in stored.codes),
+        installed=stored.installed,
+        data=data,
+        gap=stored.gap,
+        frozen=None if stored.frozen is None else stored.frozen.replaced(lambda key: Stub(*key)),
+        until_search=stored.until_search,
+        unreached=stored.unreached,
+    )
+    for member in stored.objects:
+        info = _restore_info(member, interfaces[member.interface])
+        if member.code is None:
+            group.deleted[member.id] = Deleted.of(info)
         else:
-            record = group.objects[each.id] = Record(info, library.codes[each.code], group)
-            record.past_classes = each.past_classes
-            record.created_ns = each.created_ns
-            record.creator = each.creator
-            record.timer_failure = each.timer_failure
-            record.suspension = each.suspension
+            group.objects[member.id] = Record(
+                info=info,
+                code=library.codes[member.code],
+                group=group,
+                past_classes=member.past_classes,
+                timer_failure=member.timer_failure,
+                suspension=member.suspension,
+                created_ns=member.created_ns,
+                creator=member.creator,
+            )
     return group
+
+
+def _restore_info(stored: _StoredObject, interface: _Interface) -> ObjectInfo:
+    return ObjectInfo(
+        object_id=stored.id,
+        name=stored.name,
+        class_name=interface.class_name,
+        methods=interface.methods,
+        given=stored.given,
+        about=interface.about,
+        version=stored.version,
+        family=stored.family,
+        key_text=stored.key_text,
+        ensembles=stored.ensembles,
+        shards=stored.shards,
+        is_closed=stored.is_closed,
+    )
 
 
 @without_collections()
 def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -> None:
-    """Unpickle the groups that are not frozen.
+    """Unpickle the groups that are not frozen, and put their targets in place of the stubs in sessions and timers.
 
     If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
     """
     table = state.objects
-    reader = Reader(table.library, effects)
-    skipped = frozenset(skip)
     groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
-    crashed = "the last attempt to load it crashed or did not end"
-    failures = {group: crashed for group in groups if not skipped.isdisjoint(group.objects)}
-    targets: dict[Group | None, list[Any]] = {}
+    loader = _Loader(table.library, effects)
+    skipped_ids = frozenset(skip)
+    for group in groups:
+        if not skipped_ids.isdisjoint(group.objects):
+            loader.failures[group] = "the last attempt to load it crashed or did not end"
+    loader.load_codes(groups)
+    targets = loader.load_groups(groups)
+    mark(0, "")
 
-    def attempt(group: Group, step: Callable[..., Any], *args: Any) -> Any:
+    def find_target(stub: Stub) -> Any:
+        group = table.group(object_id_of(stub))
+        return targets[group][stub.index] if group in targets else stub
+
+    state.inbound.replace(find_target)
+    reasons = {object_id: reason for group, reason in loader.failures.items() for object_id in group.objects}
+    state.unreadable = dict(sorted(reasons.items()))
+
+
+class _Loader:
+    """Unpickles codes and groups. A group that fails does not stop the others."""
+
+    def __init__(self, library: Library, effects: TableEffects) -> None:
+        self._library = library
+        self._reader = Reader(library, effects)
+        #: The groups that cannot be loaded, each with the reason.
+        self.failures: dict[Group, str] = {}
+
+    def load_codes(self, groups: Sequence[Group]) -> None:
+        """Load the codes that these groups use. A failure is blamed on the first group that uses the code."""
+        first_users: dict[Code, Group] = {}
+        for group in groups:
+            if group not in self.failures:
+                for code in group.codes:
+                    first_users.setdefault(code, group)
+        # Load codes in their order of arrival. A class that is in several codes then gets its globals from the first of
+        # them, as it did when the codes arrived.
+        for code in self._library.codes.values():
+            if code in first_users and code.is_runnable and first_users[code].data:
+                self._attempt(self._reader.load_code, first_users[code], code)
+
+    def load_groups(self, groups: Sequence[Group]) -> dict[Group | None, list[Any]]:
+        """Load groups, and return the targets of those that have any."""
+        targets: dict[Group | None, list[Any]] = {}
+        for group in groups:
+            of_group = self._attempt(self._reader.load_in_place, group)
+            if of_group:
+                targets[group] = of_group
+        return targets
+
+    def _attempt(self, step: Callable[..., _T], group: Group, *args: Any) -> _T | None:
+        """Return ``step(group, *args)``; or None if that raises, or if the group has failed before."""
+        if group in self.failures:
+            return None
         try:
-            return None if group in failures else step(group, *args)
+            return step(group, *args)
         except BaseException as error:  # User code may raise anything.
             if is_out_of_memory(error):
                 mark(0, "")  # Blame no object: the state did fit into the memory of the replica that took the snapshot.
                 raise
-            failures[group] = summary_of(error) + raised_in(error)
+            self.failures[group] = summary_of(error) + raised_in(error)
             return None
 
-    users = {code: group for group in reversed(groups) if group not in failures for code in group.codes}
-    # Load codes in their order of arrival. A class that is in several codes then gets its globals from the first of
-    # them, as it did when the codes arrived.
-    for code in table.library.codes.values():
-        if code in users and code.is_runnable and users[code].data:
-            attempt(users[code], reader.load_code, code)
+
+# Single groups, for another state machine.
+
+
+def copy_group(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
+    """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
+    draft = _Draft(table, effects, ())
+    draft.add_group(group)
+    library = Library(draft.pickle_codes(group.codes))
+    return _restore_group(draft.store_group(group), draft.data[group], draft.interfaces, library)
+
+
+def export_groups(groups: Sequence[Group], table: ObjectTable, effects: TableEffects) -> bytes:
+    """Return frozen groups with their code as bytes, for ``import_groups``."""
+    draft = _Draft(table, effects, ())
     for group in groups:
-        if loaded := attempt(group, reader.load_in_place):
-            targets[group] = loaded
-    mark(0, "")
+        draft.add_group(group)
+    codes = draft.pickle_codes(dict.fromkeys(code for group in groups for code in group.codes))
+    (first, first_data), *others = [(draft.store_group(group), bytes(draft.data[group])) for group in groups]
+    exported = _ExportedGroup(group=first, interfaces=draft.interfaces, codes=codes, data=first_data, others=others)
+    return encode_message(exported)
 
-    def loaded_target(target: Any) -> Any:
-        group = table.group(object_id_of(target))
-        return targets[group][target.index] if group in targets else target
 
-    state.inbound.replace(loaded_target)
-    state.unreadable = dict(sorted((member, reason) for group, reason in failures.items() for member in group.objects))
+def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list[Group]:
+    """Decode the result of ``export_groups`` to frozen groups that are not loaded. Raises ValueError or LookupError.
+
+    The objects get new ids, from ``first_id`` on. The one that had ``former_id`` is called ``name``. If it is a family,
+    the objects for its keys belong to it again. All other objects get no name.
+    """
+    exported = _decode_exported(data)
+    parts = [(exported.group, exported.data), *exported.others]
+    library = Library(exported.codes)
+    members = [member for stored, _ in parts for member in stored.objects]
+    if not any(member.id == former_id and member.code is not None for member in members):
+        raise ValueError("it lacks the object")
+    all_new_ids = {member.id: new_id for new_id, member in enumerate(members, first_id)}
+    groups = []
+    for stored, pickled in parts:
+        if stored.frozen is None:
+            raise ValueError("it is not frozen")
+        new_ids = {member.id: all_new_ids[member.id] for member in stored.objects}
+        for member in stored.objects:
+            _rename(member, all_new_ids, former_id, name)
+        stored.frozen = stored.frozen.replaced(partial(_renumber_target, new_ids))
+        stored.frozen.new_ids = new_ids
+        stored.frozen.grants = []  # No call of the earlier state can be cancelled here.
+        stored.unreached = ()
+        groups.append(_restore_group(stored, ChunkedBytes.of(pickled), exported.interfaces, library))
+    return groups
+
+
+def _rename(member: _StoredObject, new_ids: dict[int, int], former_id: int, name: str) -> None:
+    """Give an imported object its new id, name and family. The object that had ``former_id`` is now called ``name``."""
+    if member.family == former_id:
+        member.family = new_ids[former_id]
+    else:
+        member.family = 0
+        member.key_text = ""
+    if member.key_text:
+        member.name = keyed_name(name, member.key_text)
+    elif member.id == former_id:
+        member.name = name
+    else:
+        member.name = None
+    member.id = new_ids[member.id]
+    member.shards = ()
+
+
+def _renumber_target(new_ids: dict[int, int], key: TargetKey) -> TargetKey:
+    """Return a target's key with the new id of its object, or with another id in the group if the object has none."""
+    former_id, index = key
+    return new_ids.get(former_id, next(iter(new_ids.values()))), index
