@@ -146,8 +146,8 @@ class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     by_object: dict[int, int]
     #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
     versions: dict[int, dict[str, str]]
-    #: By object id: the budget with which its state was sampled, and the digest. Id 0 has sessions, tokens and time,
-    #: and an object's negated id has its class attributes, globals and caches.
+    #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and
+    #: for counters (``state_machine.comparison_keys``).
     states: dict[int, tuple[int, bytes]] = {}
 
 
@@ -163,7 +163,7 @@ class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: For each other object that has drawn fencing tokens in the slot: the counter before each draw.
     tokens: dict[int, list[int]]
     size_bytes: int
-    #: Only ``state_machine.replication_by_state`` reads this. A piece has the part from ``offset`` on.
+    #: Only ``state_machine.group_copies`` reads this. A piece has the part from ``offset`` on.
     data: bytes
     offset: int = 0
 

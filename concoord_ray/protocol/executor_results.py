@@ -111,7 +111,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: The objects that have just been found to have replied otherwise than the leader's.
     other_replies: tuple[int, ...] = ()
     #: All differences from the leader's states that the log lacks yet: see
-    #: ``state_machine.divergence_checks.differences``.
+    #: ``state_machine.divergence_checks.list_differences``.
     differences: tuple[FaultRecord, ...] = ()
     #: The large objects that have waited longest for a repair, as (object id, size).
     unrepaired: tuple[tuple[int, int], ...] = ()

@@ -32,6 +32,9 @@ Faults of user code:
 
 Code that cannot be repeated:
 
-- ``divergence_checks`` decides which objects the replicas compare, and finds where this one differs from the leader.
-- ``replication_by_state`` makes and takes copies of groups; ``mode_changes`` records which objects need them.
+- ``comparison_schedule`` decides when objects are compared, and ``comparison_digests`` what is read of them, under
+  ``comparison_keys``. ``divergence_checks`` finds where this replica differs from the leader.
+- ``replication_by_state`` decides which slots need a copy, and holds back replies; ``group_copies`` makes and takes
+  one.
+- ``mode_changes`` records which objects are replicated by state.
 """

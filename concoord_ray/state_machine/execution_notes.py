@@ -13,7 +13,8 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import PLAIN, RAISES_IN_REPLAY, REFUSED, FaultKind, FaultRecord, Outcome
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.protocol.reports import TimerFailure
-from concoord_ray.state_machine.divergence_checks import may_differ, note_run, own_digests
+from concoord_ray.state_machine.comparison_schedule import may_differ, note_run
+from concoord_ray.state_machine.divergence_checks import get_own_digests
 from concoord_ray.state_machine.outbox import Outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
@@ -52,7 +53,7 @@ class ExecutionNotes:
             if record is None or not may_differ(record, method):
                 return
             note_run(state, object_id, method, self._marker.entry)
-            own = own_digests(state, state.next_slot, self._outbox.applied)
+            own = get_own_digests(state, state.next_slot, self._outbox.applied)
             own.entries[object_id, method] = self._marker.entry
         if answer is not None and answer.outcome is PLAIN:
             summary = answer.payload

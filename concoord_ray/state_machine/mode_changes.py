@@ -1,15 +1,22 @@
-"""Change how objects are replicated when they are created, upgraded or deleted (``tables.replication_modes``)."""
+"""Change how objects are replicated when they are created, upgraded or deleted, or have differed; and tell the status.
+
+``tables.replication_modes`` describes the modes.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from concoord_ray.protocol.commands import Create, Upgrade
-from concoord_ray.state_machine.divergence_checks import notes
+from concoord_ray.pickling.state import named
+from concoord_ray.protocol.commands import Batch, Create, Upgrade
+from concoord_ray.protocol.executor_results import Divergence
 from concoord_ray.state_machine.outbox import Outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.replication_modes import Mode
+from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS, Mode, after_difference
+
+#: The status names at most this many objects in its warnings, and as many in its notes.
+_MOST_NOTES = 10
 
 
 class ModeChanges:
@@ -36,6 +43,34 @@ class ModeChanges:
         if former_modes - {None, Mode.DECLARED}:
             self.report()
 
+    def count_differences(self, batch: Batch) -> None:
+        """Change the modes of the objects that have differed, and queue those that this slot does not repair."""
+        state = self._state
+        for fault in batch.differences:
+            (object_id,) = fault.objects
+            if object_id in state.unrepaired or state.objects.record(object_id) is None:
+                continue
+            state.modes[object_id] = after_difference(state.modes.get(object_id))
+            if object_id not in batch.repairs:
+                state.unrepaired[object_id] = fault.size_bytes
+                state.other_states.pop(object_id, None)  # Snapshots and failovers cannot wait for its turn.
+        self.report()
+
     def report(self) -> None:
-        """Send the status its notes on the objects that have differed."""
-        self._outbox.applied.notes = notes(self._state)
+        """Send the status its warnings of objects that are known to differ, and its notes on the switched ones."""
+        modes = self._state.modes
+        differing_ids = list(filter(self._state.is_known_to_differ, modes))
+        switched_ids = [object_id for object_id, mode in modes.items() if mode is Mode.SWITCHED]
+        self._outbox.applied.notes = (*self._make_notes(differing_ids), *self._make_notes(switched_ids))
+
+    def _make_notes(self, object_ids: list[int]) -> list[Divergence]:
+        """Return a note on each of the first objects, and one on all the others."""
+        state = self._state
+        infos = filter(None, map(state.objects.info, object_ids[:_MOST_NOTES]))
+        subjects = [(named(info), state.modes[info.object_id]) for info in infos]
+        if len(object_ids) > _MOST_NOTES:
+            subjects.append(("At least one more object", state.modes[object_ids[-1]]))
+        return [
+            Divergence(state.next_slot, name, f"{name} {EXPLANATIONS[mode]}", is_warning=mode not in BY_STATE)
+            for name, mode in subjects
+        ]

@@ -30,7 +30,7 @@ from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.runtime.safe_repr import summary_of
-from concoord_ray.state_machine.divergence_checks import differences
+from concoord_ray.state_machine.divergence_checks import list_differences
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.outbox import Outbox
@@ -296,7 +296,7 @@ class _IncidentReplay:
             self._replay_slot()
         if not self._checks_replies:
             return
-        for fault in differences(self._state):
+        for fault in list_differences(self._state):
             if fault.kind is FaultKind.REPLY and self._is_replayed(fault.objects[0]):
                 cause = f"failed: {fault.method} {fault.cause}. {ADVICE_ON_OTHER_REPLIES}"
                 raise CannotExecute(replace(fault, cause=cause))

@@ -110,8 +110,8 @@ class _PlainState(msgspec.Struct, kw_only=True):
     expiry_offset_ns: int = 0
     #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
     entropy: bytes = b""
-    #: The objects in which user code has run since they were last compared, and when to compare them. A negative id
-    #: stands for the variables of that object's code.
+    #: The objects in which user code has run since they were last compared, each by the key of a
+    #: ``comparison_keys.Due``; and when to compare them.
     uncompared: dict[int, None] = {}
     compare_at_ns: int | None = None
     #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.

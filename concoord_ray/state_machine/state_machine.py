@@ -89,9 +89,11 @@ from concoord_ray.runtime.stack_and_memory_limits import even_stack
 from concoord_ray.state_machine import divergence_checks, snapshot
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.comparison_digests import digest_states
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.families import Families
 from concoord_ray.state_machine.fault_records import FaultRecords
+from concoord_ray.state_machine.group_copies import GroupCopier
 from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
@@ -173,8 +175,9 @@ class StateMachine:
         self._faults = FaultRecords(state, effects, quarantines, timers)
         resumption = Resumption(state, effects, outbox, notes, quarantines, self.quarantine_modes, self._new_temporary)
 
-        modes = ModeChanges(state, outbox)
-        self.copies = StateCopies(state, effects, outbox, marker, effects.tokens, parked, modes)
+        self._modes = modes = ModeChanges(state, outbox)
+        copier = GroupCopier(state, effects, marker, effects.tokens, modes)
+        self.copies = StateCopies(state, outbox, effects.tokens, parked, modes, copier)
         self.deletion = deletion = Deletion(state, effects, outbox, cancellation, timers, quarantines, modes, config)
         creation = Creation(state, effects, notes, cancellation, timers, deletion, modes, config)
         upgrades = Upgrades(state, effects, notes, resumption, deletion, modes)
@@ -287,7 +290,7 @@ class StateMachine:
             state.stop_sign = batch.stop_sign
         state.next_slot = slot + 1
         for logged in batch.digests:
-            divergence_checks.check(state, logged, self.outbox.applied)
+            divergence_checks.check_digests(state, logged, self.outbox.applied)
         samples_all = state.next_slot % self._config.digest_interval_slots == 0
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
@@ -376,7 +379,7 @@ class StateMachine:
         self._marker.entry = AFTER_ENTRIES
         state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.effects):
-            divergence_checks.digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
+            digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
         if samples_all:
             state.other_replies = {
                 object_id: fault for object_id, fault in state.other_replies.items() if state.objects.info(object_id)
@@ -399,7 +402,7 @@ class StateMachine:
         if outbox.output.is_used:
             applied.output = outbox.output.end_job()
         if state.other_states:
-            applied.differences = divergence_checks.differences(state)
+            applied.differences = divergence_checks.list_differences(state)
         if state.unrepaired:
             applied.unrepaired = tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
@@ -665,7 +668,7 @@ class StateMachine:
         applied = self.outbox.applied
         applied.quarantined = self.quarantined
         applied.digests = [own.digests for own in state.unchecked.values()]
-        applied.notes = divergence_checks.notes(state)
+        self._modes.report()
         applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
         applied.ended.extend(session_id for session_id in former_sessions if session_id not in state.sessions)
 

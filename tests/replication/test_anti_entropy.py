@@ -200,7 +200,7 @@ def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
 
 
 def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.divergence_checks._SHORTEST_PAUSE_NS", 1_000_000_000)
+    monkeypatch.setattr("concoord_ray.state_machine.comparison_schedule._SHORTEST_PAUSE_NS", 1_000_000_000)
     cluster, client, careless = at_rest()
     service = cluster.leader.service
     for _ in range(3):

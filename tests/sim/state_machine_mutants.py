@@ -24,7 +24,13 @@ from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.state_machine import divergence_checks, execution_notes, fault_records, replication_by_state
+from concoord_ray.state_machine import (
+    comparison_schedule,
+    divergence_checks,
+    execution_notes,
+    fault_records,
+    group_copies,
+)
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.guarded_calls import GuardedCalls
@@ -423,13 +429,13 @@ def _overlooks_calls(*_: Any) -> None:
     """Replicas compare an object only after many slots."""
 
 
-@mutant(divergence_checks, "_SHORTEST_PAUSE_NS", Kind.FULL, "ComparedInTime", seeds=20)
+@mutant(comparison_schedule, "_SHORTEST_PAUSE_NS", Kind.FULL, "ComparedInTime", seeds=20)
 def _compares_late() -> int:
     """Replicas compare an object too long after a call."""
     return 500_000_000
 
 
-@mutant(divergence_checks, "differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
+@mutant(divergence_checks, "list_differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
 def _blames_replies_alone(original: Any, state: Any) -> Any:
     """Another reply with the same state counts as a difference."""
     for object_id, fault in state.other_replies.items():
@@ -454,7 +460,7 @@ def _switches_large_objects() -> int:
 _TOLD = "WhatWasToldStaysTrue"
 
 
-@mutant(StateCopies, "_remove_dependent", Kind.STATE, f"{_TOLD} CheckpointsAgree ExactlyOnce", seeds=150)
+@mutant(StateCopies, "_remove_dependent_replies", Kind.STATE, f"{_TOLD} CheckpointsAgree ExactlyOnce", seeds=150)
 def _logs_no_answers(*_: Any) -> Any:
     """The answers are neither held back nor part of the copy."""
     return []
@@ -489,7 +495,7 @@ def _keeps_own_results(*_: Any) -> None:
     """Each replica stores its own result for an idempotency key."""
 
 
-@mutant(replication_by_state, "_without_none", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20, weekly=False)
+@mutant(group_copies, "_drop_unloaded", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20, weekly=False)
 def _loses_timers(original: Any, references: Any) -> Any:
     """A copy lacks the timers and timeouts of its group."""
     references.alarms = []

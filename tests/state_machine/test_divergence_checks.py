@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine.divergence_checks import check
+from concoord_ray.state_machine.divergence_checks import check_digests
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DQueue
 from tests.pickling.releases import Load
@@ -114,7 +114,7 @@ def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> 
     applied = machine.take_applied()
     digests = [each.by_object for each in applied.digests[:2]]
     assert digests == [{oracle: 0x49662D3D}, {oracle: 0xCB13377F}], "later releases check logs with such digests"
-    check(machine.state, applied.digests[1], applied)
+    check_digests(machine.state, applied.digests[1], applied)
     assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
 
 
@@ -171,7 +171,7 @@ def test_called_objects_are_compared_after_a_pause(log: Log, client: Client) -> 
 
 
 def test_many_objects_are_compared_at_once(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.divergence_checks._MANY_OBJECTS", 100)
+    monkeypatch.setattr("concoord_ray.state_machine.comparison_schedule._MANY_OBJECTS", 100)
     client.create(Worker)
     compared(log)
     for pause_ns in (*[30_000_000] * 99, 0):

@@ -153,7 +153,7 @@ def test_a_large_object_that_differs_again_contradicts_nobody(
         leader.differ(box)
     state.other_replies[box] = FaultRecord((box,), "", "", kind=FaultKind.REPLY)
     divergence_checks.note_difference(state, box, state.next_slot)
-    is_contradiction = FaultKind.REPLY in [fault.kind for fault in divergence_checks.differences(state)]
+    is_contradiction = FaultKind.REPLY in [fault.kind for fault in divergence_checks.list_differences(state)]
     assert is_contradiction is not (size_bytes == LARGE and has_differed)
 
 

@@ -1,0 +1,203 @@
+"""Digest the state after a slot, for a comparison between the replicas: which parts of it, and how closely (Rule R25).
+
+- An object that is due (``comparison_schedule``) is sampled: a **budget** bounds how many of its values are read.
+- An object whose answer has differed is **examined**: all of it is read (``Batch.examines``).
+- Every ``digest_interval_slots`` a sample of all objects is taken too. That covers the shipped classes, and other parts
+  of a large state.
+- The **variables** of the code that has run are compared too: class attributes, globals and shared caches.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+from concoord_ray.pickling.state_digests import WHOLE, Sampler, WholeHasher
+from concoord_ray.protocol.commands import PLAIN_TYPES, Batch, FaultKind
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.state_machine.comparison_keys import Counters, Due, ObjectState, Variable, decode_due
+from concoord_ray.state_machine.comparison_schedule import pause_after_comparison
+from concoord_ray.state_machine.divergence_checks import get_own_digests
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.code_parts import Parts
+from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.user_code import Code
+
+#: The objects that were called share the first of these budgets, in values, and each gets the second at least.
+_SHARED_BUDGET = 2000
+_LEAST_BUDGET = 32
+#: A sample of all objects covers at most this many of them, and this many values in each.
+_SAMPLED_OBJECTS = 64
+_SAMPLED_BUDGET = 250
+#: The budget for each variable, and how many items of a dict count: in a comparison, and in an examination.
+_VARIABLE_BUDGET = 16
+_NEWEST_ITEMS = 4
+_EXAMINED_VARIABLE_BUDGET = 2000
+_EXAMINED_NEWEST_ITEMS = 32
+_MOST_VARIABLES = 256
+#: Searching one name of a code counts as reading this many values.
+_VALUES_PER_NAME = 3
+#: This budget covers all of the ``Counters``.
+_COUNTERS_BUDGET = 100
+_BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
+
+
+def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:
+    """Digest what is due or to be examined after a slot; with ``samples_all``, a sample of all other objects too."""
+    slot = state.next_slot - 1
+    is_regular = samples_all or batch.compares  # Otherwise the slot only examines.
+    due: list[Due] = []
+    if is_regular:
+        due = list(map(decode_due, state.uncompared))
+        state.uncompared.clear()
+    for object_id in batch.examines:
+        state.uncompared.pop(ObjectState(object_id).key, None)
+    sampled_ids = []
+    if samples_all:
+        sampled_ids = [info.object_id for info, _ in state.objects.instances(slot, _SAMPLED_OBJECTS)]
+
+    budgets = _share_budgets(due, sampled_ids)
+    with_variables = _choose_one_per_code(state.objects, due)
+    digester = _Digester(slot)
+    for object_id in sorted({*budgets, *with_variables, *batch.examines}):
+        record = state.objects.find_usable(object_id)
+        if record is None:
+            continue
+        mark(object_id, "__getstate__", FaultKind.PICKLING)
+        if object_id in batch.examines:
+            digester.examine(record)
+            continue
+        if object_id in budgets:
+            digester.sample(record, budgets[object_id])
+        if object_id in with_variables:
+            digester.sample_variables(record)
+
+    if is_regular:
+        pause_after_comparison(state, digester.n_values)
+        if not state.quarantines.pending:  # Else calls are being skipped that the leader may have executed.
+            digester.add_counters(state)
+    if digester.states:
+        own = get_own_digests(state, slot, applied)
+        own.digests.states.update(digester.states)
+        own.names = digester.names
+
+
+def _share_budgets(due: Sequence[Due], sampled_ids: Iterable[int]) -> dict[int, int]:
+    """Return how many values to read of each object, by its id."""
+    budgets = dict.fromkeys(sampled_ids, _SAMPLED_BUDGET)
+    for subject in due:
+        if isinstance(subject, ObjectState):
+            least = budgets.get(subject.object_id, _LEAST_BUDGET)
+            budgets[subject.object_id] = max(_SHARED_BUDGET // len(due), least)
+    return budgets
+
+
+def _choose_one_per_code(objects: ObjectTable, due: Iterable[Due]) -> set[int]:
+    """Return the ids of the objects whose variables are compared. Objects with the same codes share their variables."""
+    by_codes: dict[tuple[Code, ...], int] = {}
+    for subject in due:
+        record = objects.find_usable(subject.object_id)
+        if record is not None:
+            by_codes[record.group.codes] = subject.object_id
+    return set(by_codes.values())
+
+
+class _Digester:
+    """Collects the digests of one slot."""
+
+    def __init__(self, slot: int) -> None:
+        self._sampler = Sampler(slot)
+        #: The ``SlotDigests.states`` and the ``OwnDigests.names``.
+        self.states: dict[int, tuple[int, bytes]] = {}
+        self.names: dict[int, tuple[str, ...]] = {}
+        #: How many values were read. Examinations do not count, since the replica limits their share of the time.
+        self.n_values = 0
+
+    def sample(self, record: Record, budget: int) -> None:
+        """Digest about ``budget`` values of an object."""
+        key = ObjectState(record.info.object_id).key
+        self.states[key] = budget, self._sampler.digest_of_state(record.instance, budget)
+        self.n_values += len(self._sampler.tokens)
+
+    def sample_variables(self, record: Record) -> None:
+        """Digest a few values of each variable of an object's code."""
+        self.n_values += self._add_variables(record, is_examined=False)
+
+    def examine(self, record: Record) -> None:
+        """Digest all of an object, and much of each variable of its code."""
+        object_id = record.info.object_id
+        # Each mark restarts ``method_timeout_s``, so that reading a large object does not count as a hang.
+        hasher = WholeHasher(partial(mark, object_id, "__getstate__", FaultKind.PICKLING))
+        self.states[ObjectState(object_id).key] = WHOLE, hasher.digest(record.instance)
+        self._add_variables(record, is_examined=True)
+
+    def add_counters(self, state: ReplicatedState) -> None:
+        """Digest the ``Counters``. They are never sampled, so their budget is logged as 0."""
+        counters = (
+            state.time_ns,
+            state.wall_ns,
+            state.last_token,
+            state.next_session,
+            state.n_parked,
+            len(state.sessions),
+            len(state.keys),
+            len(state.objects),
+        )
+        self.states[Counters().key] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
+
+    def _add_variables(self, record: Record, *, is_examined: bool) -> int:
+        """Digest the variables of an object's code, and return how many values that has read."""
+        sampler = self._sampler
+        budget = _EXAMINED_VARIABLE_BUDGET if is_examined else _VARIABLE_BUDGET
+        variables, n_names = _find_variables(record, is_examined=is_examined)
+        n_values = _VALUES_PER_NAME * n_names
+        for name, item_key, value in _choose_values(variables, is_examined=is_examined):
+            name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
+            key = Variable(int.from_bytes(name_digest[:7], "big")).key  # Seven bytes fit into a signed 64-bit number.
+            self.states[key] = budget, sampler.digest_of_state(value, budget)
+            self.names[key] = (name.partition("/")[0],)
+            n_values += len(sampler.tokens)
+        return n_values
+
+
+class _ComparedValue(NamedTuple):
+    """A variable, or one item of it."""
+
+    name: str
+    #: The item's key if the variable is a dict, and otherwise the empty tuple.
+    item_key: Any
+    value: Any
+
+
+def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[str, Any]], int]:
+    """Return the name and value of each variable of an object's code, and the number of names that were searched."""
+    parts = Parts((cls for code in record.group.codes for cls in code.classes.values()), has_items=False)
+    # A name that occurs again gets a prime. Classes that arrived together may share a global only until a restore.
+    names = [name for name in sorted(parts.values) if "'" not in name]
+    variables = [(name, parts.values[name]) for name in names if name in parts.setters]
+    if is_examined and record.caches:
+        for version, entries in record.caches.items():
+            variables.append((f"{record.info.class_name}'s cache/{version!r}", entries))
+    return variables, len(names)
+
+
+def _choose_values(variables: Iterable[tuple[str, Any]], *, is_examined: bool) -> list[_ComparedValue]:
+    """Return what to compare of these variables.
+
+    Replicas may differ harmlessly in the keys of a cache or a memo, and in their order. So the newest items of a dict
+    count one by one. Objects count only in an examination, since a read may change them, as it does a decimal context.
+    """
+    n_items = _EXAMINED_NEWEST_ITEMS if is_examined else _NEWEST_ITEMS
+    chosen = []
+    for name, value in variables:
+        if issubclass(type(value), dict):
+            for item_key, item in islice(reversed(dict.items(value)), n_items):
+                chosen.append(_ComparedValue(name, item_key, item))
+        elif value is not None and (is_examined or type(value) in _BUILTIN_TYPES):
+            chosen.append(_ComparedValue(name, (), value))
+    return chosen[:_MOST_VARIABLES]
