@@ -32,11 +32,13 @@ T = TypeVar("T")
 _SCHEMES = ("s3", "gs", "az", "file")
 _FILE = "file://"
 #: Larger objects are transferred in parts of this size, so many at once. Each part has its own timeout.
-_PART_BYTES, _PARTS_AT_ONCE = 8 << 20, 4
+_PART_BYTES = 8 << 20
+_PARTS_AT_ONCE = 4
 #: For each attempt, how long the store may be silent. A download is silent only while no bytes arrive.
 _TIMEOUTS_S = (2.0, 4.0, 24.0)
 #: The same for a write of more than ``_SMALL_BYTES``, because the store is silent until it has all bytes of a request.
-_LONG_TIMEOUTS_S, _SMALL_BYTES = (10.0, 30.0, 120.0), 1 << 20
+_LONG_TIMEOUTS_S = (10.0, 30.0, 120.0)
+_SMALL_BYTES = 1 << 20
 #: If one of these is set, ``obstore`` finds Amazon's credentials by itself.
 _AWS_VARIABLES = (
     "AWS_ACCESS_KEY_ID",
@@ -71,7 +73,8 @@ def checked_url(url: object, setting: str = "archive") -> str:
             f"{setting}: give a URL without a password and without a query, because it appears in logs. Credentials "
             f"come from the cloud's environment variables, or from the machine's role."
         )
-    if scheme not in _SCHEMES or not rest.strip("/") or rest.startswith("/") != (scheme == "file"):
+    is_absolute_path = rest.startswith("/")  # Only a file has one; the other schemes begin with a bucket's name.
+    if scheme not in _SCHEMES or not rest.strip("/") or is_absolute_path != (scheme == "file"):
         raise ConfigurationError(
             f"{setting}={url!r}: give s3://bucket/prefix, gs://bucket/prefix, az://container/prefix or "
             f"file:///absolute/path."
@@ -85,8 +88,8 @@ def _reason_of(error: Exception) -> str:
     Most of the store's response is left out, because it may quote the request's token or signature.
     """
     text, *body = re.split(r"<\?xml|<Error", str(error).partition("Debug source:")[0], maxsplit=1)
-    told = re.findall(r"<(?:Code|Message|Details)>([^<]*)", "".join(body))
-    return " ".join(f"{text} {': '.join(told)}".split()).rstrip(".")
+    details = re.findall(r"<(?:Code|Message|Details)>([^<]*)", "".join(body))
+    return " ".join(f"{text} {': '.join(details)}".split()).rstrip(".")
 
 
 def _aws_profile() -> dict[str, Any]:
@@ -131,6 +134,7 @@ class Bucket:
         """Return an object's content, or None if there is no such object."""
 
         def get_small(store: ObjectStore) -> bytes | int:
+            """Return the content of a small object, and only the size of a large one."""
             result = store.get(key)
             return bytes(result.bytes()) if result.meta["size"] <= _PART_BYTES else result.meta["size"]
 
@@ -139,10 +143,12 @@ class Bucket:
             return self._request("read", key, lambda store: store.get_range(key, start=start, end=end))
 
         try:
-            if isinstance(found := self._request("read", key, get_small), bytes):
-                return found
+            content_or_size = self._request("read", key, get_small)
+            if isinstance(content_or_size, bytes):
+                return content_or_size
+            size = content_or_size
             with ThreadPool(_PARTS_AT_ONCE, "concoord-archive") as pool:
-                return b"".join(pool.map(partial(get_part, size=found), range(0, found, _PART_BYTES)))
+                return b"".join(pool.map(partial(get_part, size=size), range(0, size, _PART_BYTES)))
         except FileNotFoundError:
             return None
 
@@ -157,10 +163,12 @@ class Bucket:
     def children(self, prefix: str, *, only_folders: bool = False) -> list[str]:
         """Return the sorted names of the objects and folders directly under a prefix."""
         try:
-            found = self._request("list", prefix, lambda store: store.list_with_delimiter(prefix))
+            listing = self._request("list", prefix, lambda store: store.list_with_delimiter(prefix))
         except FileNotFoundError:
             return []
-        paths = (*found["common_prefixes"], *(each["path"] for each in found["objects"] if not only_folders))
+        paths = list(listing["common_prefixes"])
+        if not only_folders:
+            paths += [entry["path"] for entry in listing["objects"]]
         return sorted(path.rpartition("/")[2] for path in paths)
 
     def put(self, key: str, pieces: Sequence[bytes]) -> None:
@@ -191,8 +199,7 @@ class Bucket:
             self._sync(key)
             return True
 
-        # The longest timeout would keep an owner silent for minutes. It tries again with a smaller
-        # manifest.
+        # The longest timeout would keep an owner silent for minutes. It tries again with a smaller manifest.
         return self._request("write", key, create, _TIMEOUTS_S if len(data) <= _SMALL_BYTES else _LONG_TIMEOUTS_S[:2])
 
     def delete(self, keys: Sequence[str]) -> None:
@@ -203,8 +210,9 @@ class Bucket:
             timeouts_s = _TIMEOUTS_S if len(keys) == 1 else _LONG_TIMEOUTS_S
             self._request("delete", keys[0], lambda store: store.delete(list(keys)), timeouts_s)
         except FileNotFoundError:
-            for key in keys if len(keys) > 1 else ():
-                self.delete([key])
+            if len(keys) > 1:  # The request may have stopped at the object that is gone.
+                for key in keys:
+                    self.delete([key])
 
     def _request(self, verb: str, key: str, request: Callable[[ObjectStore], T], timeouts_s: Sequence[float] = ()) -> T:
         """Return the result of ``request``, which is repeated if it times out. Its errors become ArchiveUnavailable.
@@ -227,8 +235,7 @@ class Bucket:
                     self._stores[timeout_s] = self._open(timeout_s)
                 return request(self._stores[timeout_s])
             except (BaseError, OSError, ValueError) as error:
-                may_lack = verb != "write" and (verb != "list" or self.directory is not None)
-                if isinstance(error, FileNotFoundError) and may_lack and "NoSuchBucket" not in str(error):
+                if self._means_missing_object(error, verb):
                     raise
                 reason = _reason_of(error)
             if _METADATA.search(reason):
@@ -236,12 +243,18 @@ class Bucket:
                     f"Cannot {verb} {self.url_of(key)}: there are no credentials, and the cloud has told this machine "
                     f"of no role. {_LOG_IN[self.url.partition(':')[0]]}."
                 )
-            if time.monotonic() - began_s < timeout_s:
+            if time.monotonic() - began_s < timeout_s:  # It was no timeout, so more patience would not help.
                 break
         else:
             reason = f"no answer in time ({reason})"
         advice = "the directory" if self.directory else "the URL, the credentials, the region and the network"
         raise ArchiveUnavailable(f"Cannot {verb} {self.url_of(key)}: {reason}. Check {advice}.")
+
+    def _means_missing_object(self, error: Exception, verb: str) -> bool:
+        """Return whether an error says that an object or a directory is missing, and not the whole bucket."""
+        if not isinstance(error, FileNotFoundError) or "NoSuchBucket" in str(error) or verb == "write":
+            return False
+        return verb != "list" or self.directory is not None  # A cloud lists an unused prefix as empty.
 
     def _open(self, timeout_s: float) -> ObjectStore:
         from obstore.store import LocalStore, from_url  # noqa: PLC0415

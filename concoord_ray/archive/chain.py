@@ -38,7 +38,7 @@ _LOG = "log"
 _SNAPSHOTS = "snapshots"
 _FENCED = "fenced"
 _UPDATES = "updates"
-#: The number of manifests that a restore downloads at once.
+#: The number of manifests that are downloaded at once.
 AT_ONCE = 16
 #: How many further manifests a search tries in place of one that is damaged or missing.
 _NEIGHBOURS = 4
@@ -80,7 +80,8 @@ class Chain:
 
     def find(self, number: int) -> Manifest | None:
         """Return a manifest, or None if there is none. This is one request. Raises StorageCorrupt."""
-        data = self.bucket.get(key := key_of(number))
+        key = key_of(number)
+        data = self.bucket.get(key)
         return None if data is None else decode_manifest(data, number, self.bucket.url_of(key))
 
     def read(self, number: int) -> Manifest:
@@ -129,7 +130,11 @@ class Chain:
     def oldest(self, last: Manifest) -> Manifest:
         """Return the first manifest whose state can be restored."""
         first = self.first_number()
-        before = self.search(first, last.number, lambda each: each.first_manifest < first or each.next_slot == NO_STATE)
+
+        def is_unrestorable(manifest: Manifest) -> bool:
+            return manifest.first_manifest < first or manifest.next_slot == NO_STATE
+
+        before = self.search(first, last.number, is_unrestorable)
         return self.read(first if before is None else min(before.number + 1, last.number))
 
     def snapshot_keys(self) -> dict[str, int]:
@@ -167,9 +172,9 @@ class Chain:
         pool = ThreadPool(AT_ONCE, "concoord-archive")
         try:
             snapshot = pool.submit(self._snapshot, manifest.snapshot)
-            for done, each in enumerate(pool.map(self.read, numbers), 1):
-                segments += each.segments(self.bucket.url_of(key_of(each.number)))
-                progress("Reading the archive", done, len(numbers) + 1)
+            for n_read, part in enumerate(pool.map(self.read, numbers), 1):
+                segments += part.segments(self.bucket.url_of(key_of(part.number)))
+                progress("Reading the archive", n_read, len(numbers) + 1)
             saved = SavedState(manifest.owner.ensemble, snapshot.result(), config=manifest.owner.config)
         except StorageCorrupt as error:
             raise StorageCorrupt(f"The archive cannot be restored: {error} {_UNDO}") from error
@@ -182,12 +187,14 @@ class Chain:
 
     def append(self, manifest: Manifest, previous: Manifest | None, segment: Segment | None = None) -> ChainEnd:
         """Try to write ``manifest`` after ``previous``. Return the chain's end, which may be another writer's."""
-        whole = manifest if segment is None else replace(manifest, log=encode_segment(segment))
-        is_written = self._create(whole)
-        if is_written and previous is not None and self._is_whole(previous):  # Rule A6.
+        with_log = manifest if segment is None else replace(manifest, log=encode_segment(segment))
+        is_written = self._create(with_log)
+        # A put also succeeds under a number that retention has freed. Then the previous snapshot is gone (Rule A6).
+        if is_written and previous is not None and self._is_whole(previous):
             return ChainEnd(manifest, is_whole=True)
         end = self.end()
-        if previous is not None and end == (manifest, False) and self._has_begun_anew(previous):  # Rule A8.
+        # If the archive was deleted and another run has begun it anew, our manifest must not stay in its way (Rule A8).
+        if previous is not None and end == ChainEnd(manifest, is_whole=False) and self._has_begun_anew(previous):
             self.bucket.delete([key_of(manifest.number)])
             return self.end()
         return end
@@ -201,35 +208,55 @@ class Chain:
         *,
         is_restart: bool = False,
     ) -> bool:
-        """Write a run's first manifest after ``previous`` (Rule A3), and return whether the run owns the archive now.
+        """Write a run's first manifest after ``previous``, and return whether the run owns the archive now.
+
+        It does not if the old owner has written another manifest since, whose calls this run would lack (Rule A3).
 
         The run begins with the snapshot ``seed``, or from its nodes' disks (``is_restart``), or empty. Safe to repeat.
         Raises ConfigurationError if the store does not have put-if-absent.
         """
         now_ns = time.time_ns()
         if previous is None:
-            next_slot = NO_STATE if is_restart else 0
-            manifest = Manifest(1, ManifestKind.CLAIM, run, now_ns, 0, next_slot, founder=run.run_id)
+            manifest = Manifest(
+                number=1,
+                kind=ManifestKind.CLAIM,
+                owner=run,
+                wall_ns=now_ns,
+                as_of_ns=0,
+                next_slot=NO_STATE if is_restart else 0,
+                founder=run.run_id,
+            )
         else:
             manifest = previous.following(ManifestKind.CLAIM, run, now_ns)
         if not is_restart:
             # A log is replayed on a snapshot of its own ensemble and release.
             is_same = previous and (previous.owner.ensemble, previous.owner.release) == (run.ensemble, run.release)
             if seed and not is_same:
-                slot = header(seed).next_slot
-                so_far = (manifest.effort_bytes, manifest.age_s)
-                first = SnapshotRef(manifest.number, slot, run.run_id, len(seed), now_ns, *so_far)
-                self.upload(first, seed, run.ensemble)
-                manifest = replace(manifest, next_slot=slot, snapshot=first, wall_ns=time.time_ns())
+                manifest = self._with_uploaded_seed(manifest, seed)
             manifest = manifest.with_readings([ClockReading(manifest.next_slot, now_ns)])
         manifest = replace(manifest, members=members)
         last = self.append(manifest, previous).manifest
+        # Writing the claim a second time tests the store, which must refuse that.
         if last == manifest and self.bucket.create(key_of(manifest.number), encode_manifest(manifest)):
             raise ConfigurationError(
                 f"{self} is in a store that ignores put-if-absent (If-None-Match), so two clusters could own it at "
                 f"once. Use a store, or a release of it, that has conditional writes."
             )
         return last.owner.run_id == run.run_id
+
+    def _with_uploaded_seed(self, claim: Manifest, seed: bytes) -> Manifest:
+        """Upload the snapshot with which a run begins, and return its claim with the name of that snapshot."""
+        snapshot = SnapshotRef(
+            first_manifest=claim.number,
+            slot=header(seed).next_slot,
+            run_id=claim.owner.run_id,
+            size_bytes=len(seed),
+            wall_ns=claim.wall_ns,
+            effort_bytes=claim.effort_bytes,
+            age_s=claim.age_s,
+        )
+        self.upload(snapshot, seed, claim.owner.ensemble)
+        return replace(claim, next_slot=snapshot.slot, snapshot=snapshot, wall_ns=time.time_ns())
 
     def upload(self, snapshot: SnapshotRef, data: bytes | ChunkedBytes, ensemble: str) -> None:
         """Write a snapshot, in the format of a backup."""
@@ -243,16 +270,21 @@ class Chain:
 
     def keep(self, snapshot: SnapshotRef, name: str) -> str:
         """Copy a snapshot to a place where retention does not delete it, and return the copy's URL (Rule A11)."""
-        self.bucket.put(key := f"{_UPDATES}/{name}", [self.bucket.get(snapshot.key) or b""])
+        key = f"{_UPDATES}/{name}"
+        self.bucket.put(key, [self.bucket.get(snapshot.key) or b""])
         return self.bucket.url_of(key)
 
     def prune(self, last: Manifest, retention_s: float) -> None:
         """Delete the snapshots and manifests that only serve states over ``retention_s`` older than ``last``."""
-        kept = self.search(self.first_number(), last.number, lambda each: each.age_s <= last.age_s - retention_s)
+        kept = self.search(
+            self.first_number(), last.number, lambda manifest: manifest.age_s <= last.age_s - retention_s
+        )
         if kept is None or kept.first_manifest == 1 or not self._is_whole(kept):
             return
         old = [key for key, first_manifest in self.snapshot_keys().items() if first_manifest < kept.first_manifest]
-        self.bucket.delete([key_of(1), *old])  # Rule A6.
+        # Snapshots go before manifests, so that a paused writer can tell that its number was freed (Rule A6).
+        # Manifest 1 stands for the snapshot of the manifests that name none.
+        self.bucket.delete([key_of(1), *old])
         for numbers in self._folders(backwards=False):
             self.bucket.delete([key_of(number) for number in numbers if number < kept.first_manifest])
             if numbers and numbers[-1] >= kept.first_manifest:
@@ -288,9 +320,9 @@ class Chain:
         data = self.bucket.get(snapshot.key)
         if data is None:
             raise StorageCorrupt(f"{url} is missing.")
-        found, content = parse_file(data, url)
-        if (found.slot, len(content)) != (snapshot.slot, snapshot.size_bytes):
-            raise StorageCorrupt(f"{url} is damaged: it holds another snapshot, of slot {found.slot}.")
+        file_header, content = parse_file(data, url)
+        if (file_header.slot, len(content)) != (snapshot.slot, snapshot.size_bytes):
+            raise StorageCorrupt(f"{url} is damaged: it holds another snapshot, of slot {file_header.slot}.")
         return content
 
     def _folders(self, *, backwards: bool) -> Iterator[list[int]]:
@@ -316,7 +348,7 @@ class Chain:
 
         If some manifests are unreadable, the result may be an earlier manifest.
         """
-        found = None
+        last_early = None
         while low <= high:
             middle = (low + high) // 2
             manifest = self._any_of(range(middle, min(high, middle + _NEIGHBOURS) + 1))
@@ -324,10 +356,10 @@ class Chain:
                 low = middle + 1
             elif manifest is not None and is_early(manifest):
                 low = manifest.number + 1
-                found = manifest
+                last_early = manifest
             else:
                 high = middle - 1
-        return found
+        return last_early
 
     def _any_of(self, numbers: range) -> Manifest | None:
         """Return the first of these manifests that can be read."""

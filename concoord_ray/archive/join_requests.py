@@ -75,15 +75,18 @@ def offer(bucket: Bucket, run_id: str, guest: Successor) -> None:
 
 def find_offers(bucket: Bucket, run_id: str) -> list[Successor]:
     """Return the offers that a run may accept, and delete those to earlier runs. Raises ArchiveUnavailable."""
-    keys = {f"{_OFFERS}/{name}": name.startswith(f"{run_id}-") for name in bucket.children(_OFFERS)}
-    bucket.delete([key for key, is_meant in keys.items() if not is_meant])
-    found = []
-    for key in filter(keys.get, keys):
+    names = bucket.children(_OFFERS)
+    bucket.delete([f"{_OFFERS}/{name}" for name in names if not name.startswith(f"{run_id}-")])
+    guests = []
+    for key in [f"{_OFFERS}/{name}" for name in names if name.startswith(f"{run_id}-")]:
         try:
-            found.append(msgspec.msgpack.decode(bucket.get(key) or b"", type=_Offer))
+            offered = msgspec.msgpack.decode(bucket.get(key) or b"", type=_Offer)
         except ValueError as error:
             logger.warning("%s is damaged: %s", bucket.url_of(key), error)
-    return [Successor(each.cluster, each.run_id, each.members) for each in found if not is_older(each.release, RELEASE)]
+            continue
+        if not is_older(offered.release, RELEASE):
+            guests.append(Successor(offered.cluster, offered.run_id, offered.members))
+    return guests
 
 
 class JoinRequest:
@@ -102,11 +105,11 @@ class JoinRequest:
 
     def secret(self) -> bytes | None:
         """Return the secret, or None if the owner has not answered this request. Raises ArchiveUnavailable."""
-        found = self._bucket.get(_ANSWER)
-        if found is None or self._request not in found:
+        encoded = self._bucket.get(_ANSWER)
+        if encoded is None or self._request not in encoded:  # An answer quotes its request.
             return None
         try:
-            answer = msgspec.msgpack.decode(found, type=_SealedSecret)
+            answer = msgspec.msgpack.decode(encoded, type=_SealedSecret)
             cipher = HPKE.new(receiver_key=self._key, aead_id=_CIPHER, enc=answer.encapsulated_key, info=self._request)
             self.head = answer.head
             return bytes(cipher.unseal(answer.sealed))
@@ -131,27 +134,24 @@ class JoinHandler:
 
         Raises ArchiveUnavailable.
         """
-        found = self._bucket.get(_REQUEST)
-        if found == self._handled:
+        encoded = self._bucket.get(_REQUEST)
+        if encoded == self._handled:
             return False
         self.asked_by = None
-        answer = None if found is None else self._answer_to(found)
+        answer = None if encoded is None else self._answer_to(encoded)
         if answer is not None:
             self._bucket.put(_ANSWER, [msgspec.msgpack.encode(answer)])
-        self._handled = found
+        self._handled = encoded
         return answer is not None
 
     def _answer_to(self, encoded: bytes) -> _SealedSecret | None:
+        """Return the answer to a request for this run's secret, and None for any other request."""
         try:
             request = msgspec.msgpack.decode(encoded, type=_OwnerRequest)
             if request.run_id != self._run_id:
                 return None
-            if request.successor is not None and is_older(request.release, RELEASE):
-                text = "%s is not handed over to a cluster with release %s, which cannot read what %s has written"
-                logger.warning(text, self._bucket.url, request.release, RELEASE)
-                return None
             if request.successor is not None:
-                self.asked_by = request.successor
+                self._note_hand_over(request)
                 return None
             cipher = HPKE.new(
                 receiver_key=DH.import_x25519_public_key(request.public_key), aead_id=_CIPHER, info=encoded
@@ -160,3 +160,10 @@ class JoinHandler:
             logger.warning("%s is damaged: %s", self._bucket.url_of(_REQUEST), error)
             return None
         return _SealedSecret(encoded, cipher.enc, cipher.seal(self._secret), socket.gethostname())
+
+    def _note_hand_over(self, request: _OwnerRequest) -> None:
+        if is_older(request.release, RELEASE):
+            text = "%s is not handed over to a cluster with release %s, which cannot read what %s has written"
+            logger.warning(text, self._bucket.url, request.release, RELEASE)
+        else:
+            self.asked_by = request.successor

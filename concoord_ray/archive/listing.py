@@ -7,13 +7,11 @@ from itertools import islice
 import msgspec
 
 from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain, time_text
+from concoord_ray.archive.chain import AT_ONCE, Chain, time_text
 from concoord_ray.archive.manifest import NO_STATE, Manifest, ManifestKind
 from concoord_ray.errors import StorageCorrupt
 from concoord_ray.thread_pool import ThreadPool
 
-#: The number of manifests that are downloaded at once.
-_AT_ONCE = 16
 #: A listing names at most this many missing objects that the latest state needs.
 _MOST_MISSING = 5
 
@@ -54,8 +52,13 @@ class Contents(msgspec.Struct, frozen=True):
 def list_archives(url: str, name: str | None = None) -> list[Contents]:
     """Describe the archives of all ensembles under a URL, or that of one. Raises StorageError."""
     names = Bucket(url).children("", only_folders=True) if name is None else [name]
-    chains = {each: Chain(url, each) for each in names}
-    return [_contents(each, chain, last) for each, chain in chains.items() if (last := chain.last()) is not None]
+    archives = []
+    for ensemble_name in names:
+        chain = Chain(url, ensemble_name)
+        last = chain.last()
+        if last is not None:
+            archives.append(_contents(ensemble_name, chain, last))
+    return archives
 
 
 def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
@@ -68,29 +71,35 @@ def _contents(name: str, chain: Chain, last: Manifest) -> Contents:
             faults.append(str(error))
             return None
 
-    keys = chain.snapshot_keys()
+    first_numbers = chain.snapshot_keys()
     oldest = chain.oldest(last)
-    with ThreadPool(_AT_ONCE, "concoord-archive") as pool:
-        manifests = dict(zip(keys, pool.map(read, keys.values()), strict=True))
-    after_gaps = {each.number: each for each in manifests.values() if each and each.follows_gap}
-    before_gaps = ((read(number - 1), after) for number, after in after_gaps.items() if number > oldest.number)
-    gaps = tuple((time_text(before.as_of_ns), time_text(after.as_of_ns)) for before, after in before_gaps if before)
+    with ThreadPool(AT_ONCE, "concoord-archive") as pool:
+        first_manifests = dict(zip(first_numbers, pool.map(read, first_numbers.values()), strict=True))
+    # A gap ends in a snapshot, so only the manifests after snapshots need a look.
+    after_gaps = {after.number: after for after in first_manifests.values() if after and after.follows_gap}
+    gaps = []
+    for number, after in after_gaps.items():
+        if number > oldest.number and (before := read(number - 1)):
+            gaps.append((time_text(before.as_of_ns), time_text(after.as_of_ns)))
     faults += (f"{chain.bucket.url_of(key)} is missing." for key in islice(chain.missing(last), _MOST_MISSING))
     has_state = last.next_slot != NO_STATE
     return Contents(
-        name,
-        str(chain),
-        time_text(oldest.as_of_ns) if has_state else "",
-        time_text(last.as_of_ns) if has_state else "",
-        gaps,
-        max(0, last.next_slot),
-        last.kind is ManifestKind.RELEASE,
-        time_text(last.wall_ns),
-        tuple(sorted({each.host for each in last.members})),
-        tuple(
-            ListedSnapshot(chain.bucket.url_of(key), int(key.split("-")[1]), time_text(each.wall_ns) if each else "")
-            for key, each in manifests.items()
-        ),
-        tuple(sorted(set(faults))),
-        tuple(chain.fenced_states()),
+        name=name,
+        url=str(chain),
+        earliest=time_text(oldest.as_of_ns) if has_state else "",
+        latest=time_text(last.as_of_ns) if has_state else "",
+        gaps=tuple(gaps),
+        next_slot=max(0, last.next_slot),
+        is_released=last.kind is ManifestKind.RELEASE,
+        last_written=time_text(last.wall_ns),
+        hosts=last.hosts,
+        snapshots=tuple(_listed_snapshot(chain, key, manifest) for key, manifest in first_manifests.items()),
+        faults=tuple(sorted(set(faults))),
+        fenced=tuple(chain.fenced_states()),
     )
+
+
+def _listed_snapshot(chain: Chain, key: str, first_manifest: Manifest | None) -> ListedSnapshot:
+    _, slot, *_ = key.split("-")  # See ``SnapshotRef.key``.
+    time = "" if first_manifest is None else time_text(first_manifest.wall_ns)
+    return ListedSnapshot(chain.bucket.url_of(key), int(slot), time)

@@ -82,8 +82,10 @@ class RunInfo(msgspec.Struct, frozen=True):
 def numeric_settings(config: Config) -> dict[str, int | float]:
     """Return the value for ``RunInfo.settings``."""
     defaults = msgspec.structs.asdict(_DEFAULTS)
-    values = ((name, getattr(config, name)) for name in defaults)
-    return {name: each for name, each in values if isinstance(each, (int, float)) and each != defaults[name]}
+    values = msgspec.structs.asdict(config)
+    return {
+        name: value for name, value in values.items() if isinstance(value, (int, float)) and value != defaults[name]
+    }
 
 
 class SnapshotRef(msgspec.Struct, frozen=True):

@@ -142,7 +142,7 @@ class RemoteOwner(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, run_id: str, members: tuple[Contact, ...]) -> RemoteOwner:
         """Return the owner that has these members."""
-        return cls(run_id, tuple(sorted(each for each in members if each.member.role is Role.REGISTRY)))
+        return cls(run_id, tuple(sorted(contact for contact in members if contact.member.role is Role.REGISTRY)))
 
 
 class OwnershipRecord(msgspec.Struct, frozen=True):
@@ -337,18 +337,7 @@ def next_step(record: OwnershipRecord, seen: Facts) -> Step:
     return _from_outside(record, seen)
 
 
-def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
-    """Decide for a client, a guest, or a cluster that has no run yet."""
-    if record.is_outside and record.desired is not DesiredState.OWN and seen.has_asked:
-        return WithdrawRequest()
-    if record.desired is DesiredState.LEAVE and record.remote_owner is not None and not seen.holds_here:
-        return End()
-    if record.state is OwnershipState.GUEST and not _may_own(record, seen):
-        return _as_client(record)
-    last = seen.last
-    if last is None or last.kind is ManifestKind.RELEASE or (seen.is_silent and not seen.owner_answers):
-        return _without_owner(record, seen)
-    return _beside_owner(record, seen, last)
+# How the record changes, and what it means for users' calls.
 
 
 def record_before_step(record: OwnershipRecord, step: Follow | ClaimAfter | Release | End) -> OwnershipRecord:
@@ -364,13 +353,14 @@ def record_before_step(record: OwnershipRecord, step: Follow | ClaimAfter | Rele
 
 def record_of_new_run(record: OwnershipRecord, step: Begin, run: RunInfo, last: Manifest | None) -> OwnershipRecord:
     """Return the record of ``run``, which the cluster begins by this step."""
+    new = OwnershipRecord(record.cluster, record.desired, state=step.state, run=run)
     if step.state is OwnershipState.CLAIMING:
-        start = step.source, 0 if last is None else last.number, record.deposed
-        return OwnershipRecord(record.cluster, record.desired, step.state, run, None, *start)
-    owner = record.remote_owner
-    if last and step.secret is Secret.ASKED:
-        owner = RemoteOwner.of(last.owner.run_id, last.members)
-    return OwnershipRecord(record.cluster, record.desired, step.state, run, owner)
+        return replace(
+            new, source=step.source, after_manifest=0 if last is None else last.number, deposed=record.deposed
+        )
+    if last is not None and step.secret is Secret.ASKED:
+        return replace(new, remote_owner=RemoteOwner.of(last.owner.run_id, last.members))
+    return replace(new, remote_owner=record.remote_owner)
 
 
 def owner_to_join(record: OwnershipRecord, step: Step, seen: Facts) -> str:
@@ -427,23 +417,30 @@ def holds_up_drain(record: OwnershipRecord, *, is_drained: bool) -> bool:
     return record.state is OwnershipState.RELEASING or (is_drained and record.has_members)
 
 
+# The decisions of ``next_step``.
+
+
 def _may_own(record: OwnershipRecord, seen: Facts) -> bool:
     return record.desired not in (DesiredState.CALL, DesiredState.LEAVE) and not seen.is_drained
 
 
 def _as_client(record: OwnershipRecord) -> Begin:
+    """Return the step that gives up the cluster's members. Its clients go on, with the same id and secret."""
     assert record.run is not None
     return Begin(OwnershipState.CLIENT, record.run.ensemble, Secret.KEPT)
 
 
 def _shares_clients(record: OwnershipRecord, other: RunInfo) -> bool:
+    """Return whether this cluster's clients can call the other run, since it has their ensemble id and secret."""
     return record.run is not None and (record.run.ensemble, record.run.secret_id) == (other.ensemble, other.secret_id)
 
 
-def _may_follow(run: RunInfo, owner: RunInfo) -> bool:
-    """Return whether the members of a guest, which have their settings already, may serve after ``owner``."""
-    keeps_as_long = run.retention_s >= owner.retention_s
-    return run.ensemble == owner.ensemble and run.generation > owner.generation and keeps_as_long
+def _is_ready_guest(record: OwnershipRecord, owner: RunInfo) -> bool:
+    """Return whether the cluster has waiting members whose settings let them serve after ``owner``."""
+    run = record.run
+    if run is None or record.state is not OwnershipState.GUEST:
+        return False
+    return run.ensemble == owner.ensemble and run.generation > owner.generation and run.retention_s >= owner.retention_s
 
 
 def _is_reserved(record: OwnershipRecord, seen: Facts, release: Manifest) -> bool:
@@ -473,6 +470,7 @@ def _is_own(record: OwnershipRecord, manifest: Manifest | None) -> bool:
 
 
 def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
+    """Decide for a cluster whose members serve."""
     if seen.writing is Writing.OVER:
         return _as_client(record)
     if seen.writing is Writing.BLOCKED:  # A release would stop the calls, and could not be written.
@@ -487,16 +485,19 @@ def _as_owner(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
+    """Decide for a cluster that is releasing. Its members stay until their state is in the bucket (Rule S4)."""
     last = seen.last
-    if last is not None and _is_own(record, last) and last.kind is ManifestKind.RELEASE:
-        return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
-    is_succeeded = last is not None and not _is_own(record, last) and _shares_clients(record, last.owner)
-    if last is not None and is_succeeded and (step := _following(record, last.owner.run_id, last.members)):
-        return step
+    if last is not None:
+        if not _is_own(record, last):  # Another run has claimed the archive.
+            if _shares_clients(record, last.owner) and (step := _following(record, last.owner.run_id, last.members)):
+                return step
+        elif last.kind is ManifestKind.RELEASE:
+            return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
     return _as_client(record) if seen.writing is Writing.OVER else Release(record.successor)
 
 
 def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
+    """Decide for a cluster that has begun to claim, and may have been interrupted or overtaken since."""
     last = seen.last
     if _is_own(record, last):
         return ClaimAfter(record.after_manifest, is_written=True)
@@ -508,6 +509,7 @@ def _while_claiming(record: OwnershipRecord, seen: Facts) -> Step:
 
 
 def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
+    """Decide for a recovery that has no run yet. It may depose a living run only of its own cluster (Rule S1)."""
     if seen.is_drained:
         return End(EndReason.DRAINED)
     last = seen.last
@@ -519,58 +521,108 @@ def _before_recovery(record: OwnershipRecord, seen: Facts) -> Step:
             return End(EndReason.OTHER_OWNER)
         if not seen.is_silent:
             return Wait(Reason.SILENCE)
-    return Begin(OwnershipState.CLAIMING, "", Secret.NEW, last.owner.generation if last else 0, source=Source.RECOVERY)
+    generation = last.owner.generation if last else 0
+    return Begin(OwnershipState.CLAIMING, "", Secret.NEW, above_generation=generation, source=Source.RECOVERY)
+
+
+def _from_outside(record: OwnershipRecord, seen: Facts) -> Step:
+    """Decide for a client, a guest, or a cluster that has no run yet."""
+    if record.is_outside and record.desired is not DesiredState.OWN and seen.has_asked:
+        return WithdrawRequest()
+    if record.desired is DesiredState.LEAVE and record.remote_owner is not None and not seen.holds_here:
+        return End()
+    if record.state is OwnershipState.GUEST and not _may_own(record, seen):
+        return _as_client(record)
+    last = seen.last
+    # An owner is gone only if it neither writes nor answers. Either alone may be a fault of the network (Rule S1).
+    if last is None or last.kind is ManifestKind.RELEASE or (seen.is_silent and not seen.owner_answers):
+        return _without_owner(record, seen)
+    return _beside_owner(record, seen, last)
 
 
 def _without_owner(record: OwnershipRecord, seen: Facts) -> Step:
     """Decide for a cluster that finds the archive empty or released, or its owner gone."""
     last = seen.last
-    run = record.run
-    is_released = last is not None and last.kind is ManifestKind.RELEASE
-    if last is not None and is_released and _is_reserved(record, seen, last):
+    if last is not None and last.kind is ManifestKind.RELEASE and _is_reserved(record, seen, last):
         return _await_successor(record, last)
     if record.desired is DesiredState.LEAVE:
         return End()
     if not _may_own(record, seen):
-        return Wait(Reason.VACANCY) if run or record.desired is DesiredState.CALL else End(EndReason.DRAINED)
-    if run is None and not is_released and seen.has_disks:
-        generation = last.owner.generation if last else 0
-        return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, generation, source=Source.DISKS)
-    if last is None:  # An archive that is deleted under a guest is written again by its owner.
-        return Wait(Reason.SILENCE) if run else Begin(OwnershipState.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
-    owner = last.owner
-    if is_released and run is not None and record.state is OwnershipState.GUEST and _may_follow(run, owner):
-        return ClaimAfter(last.number)
-    ensemble = owner.ensemble if is_released else ""  # Without a release, the last calls may be missing.
-    secret = Secret.KEPT if run is not None and run.ensemble == ensemble else Secret.NEW
-    retention_s = 0.0 if run is None else owner.retention_s
-    return Begin(OwnershipState.CLAIMING, ensemble, secret, owner.generation, retention_s)
+        return Wait(Reason.VACANCY) if record.run or record.desired is DesiredState.CALL else End(EndReason.DRAINED)
+    if last is None:
+        return _take_empty(record, seen)
+    return _take_released(record, last) if last.kind is ManifestKind.RELEASE else _take_abandoned(record, seen, last)
+
+
+def _take_empty(record: OwnershipRecord, seen: Facts) -> Step:
+    if record.run is not None:  # An archive that is deleted under a guest is written again by its owner.
+        return Wait(Reason.SILENCE)
+    if seen.has_disks:
+        return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, above_generation=0, source=Source.DISKS)
+    return Begin(OwnershipState.CLAIMING, "", Secret.NEW, source=Source.NOTHING)
+
+
+def _take_released(record: OwnershipRecord, release: Manifest) -> Step:
+    """Go on after an owner that has ended in order. No call is missing, so the ensemble keeps its id (Rule S3)."""
+    owner = release.owner
+    if _is_ready_guest(record, owner):
+        return ClaimAfter(release.number)
+    secret = Secret.KEPT if record.run is not None and record.run.ensemble == owner.ensemble else Secret.NEW
+    return _begin_claiming(record, owner, owner.ensemble, secret)
+
+
+def _take_abandoned(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
+    """Go on after an owner that has vanished. The archive may lack its last calls, which its disks would have."""
+    if record.run is None and seen.has_disks:
+        generation = last.owner.generation
+        return Begin(OwnershipState.CLAIMING, "", Secret.KEPT, above_generation=generation, source=Source.DISKS)
+    return _begin_claiming(record, last.owner, "", Secret.NEW)  # A new id ends all sessions (Rule S3).
+
+
+def _begin_claiming(record: OwnershipRecord, owner: RunInfo, ensemble: str, secret: Secret) -> Begin:
+    """Return the step that starts from the archive. A former guest keeps old states as long as ``owner`` (Rule S6)."""
+    retention_s = 0.0 if record.run is None else owner.retention_s
+    return Begin(
+        OwnershipState.CLAIMING, ensemble, secret, above_generation=owner.generation, least_retention_s=retention_s
+    )
 
 
 def _beside_owner(record: OwnershipRecord, seen: Facts, last: Manifest) -> Step:
     """Decide for a cluster that finds the archive owned by another cluster's run, which may be alive."""
     owner = last.owner
-    run = record.run
+    # An earlier release could not read what the owner writes (Rule A11).
     may_succeed = _may_own(record, seen) and not is_older(RELEASE, owner.release)
     state = OwnershipState.GUEST if may_succeed else OwnershipState.CLIENT
-    asks = may_succeed and record.desired is DesiredState.OWN
-    is_ready = run is not None and record.state is OwnershipState.GUEST and _may_follow(run, owner)
-    if run is None or not _shares_clients(record, owner):
-        if record.desired is DesiredState.LEAVE:
-            return End()
-        if not seen.owner_answers:
-            return Wait(Reason.SILENCE)
-        if seen.can_call_owner:
-            return Begin(state, owner.ensemble, Secret.ASKED, owner.generation, owner.retention_s)
-        if not (asks and owner.can_hand_over):
-            return End(EndReason.OTHER_OWNER)
-        if not is_ready:  # Its members start before it asks, so that it claims in time.
-            return Begin(state, owner.ensemble, Secret.NEW, owner.generation, owner.retention_s)
-        return AskForHandOver()
+    if not _shares_clients(record, owner):
+        return _join(record, seen, owner, state)
     if step := _following(record, owner.run_id, last.members):
         return step
     if record.desired is DesiredState.LEAVE:
         return Wait(Reason.HOLDERS)
-    if may_succeed and not is_ready:
-        return Begin(state, owner.ensemble, Secret.KEPT, owner.generation, owner.retention_s)
-    return AskForHandOver() if asks else Wait(Reason.SETTLED, offers=state is OwnershipState.GUEST)
+    if may_succeed and not _is_ready_guest(record, owner):
+        return _begin_beside(owner, state, Secret.KEPT)
+    if may_succeed and record.desired is DesiredState.OWN:
+        return AskForHandOver()
+    return Wait(Reason.SETTLED, offers=may_succeed)
+
+
+def _join(record: OwnershipRecord, seen: Facts, owner: RunInfo, state: OwnershipState) -> Step:
+    """Decide for a cluster that lacks the owner's secret. ``state`` is what it may become: a guest or a client."""
+    if record.desired is DesiredState.LEAVE:
+        return End()
+    if not seen.owner_answers:
+        return Wait(Reason.SILENCE)
+    if seen.can_call_owner:
+        return _begin_beside(owner, state, Secret.ASKED)
+    # The versions differ, so its clients cannot call the owner. It can only take over.
+    wants_hand_over = state is OwnershipState.GUEST and record.desired is DesiredState.OWN
+    if not (wants_hand_over and owner.can_hand_over):
+        return End(EndReason.OTHER_OWNER)
+    if not _is_ready_guest(record, owner):  # Its members start before it asks, so that it claims in time.
+        return _begin_beside(owner, state, Secret.NEW)
+    return AskForHandOver()
+
+
+def _begin_beside(owner: RunInfo, state: OwnershipState, secret: Secret) -> Begin:
+    """Return the step that begins a guest or a client, with the settings that a successor of ``owner`` needs."""
+    return Begin(state, owner.ensemble, secret, above_generation=owner.generation, least_retention_s=owner.retention_s)

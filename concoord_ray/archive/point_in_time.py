@@ -1,4 +1,7 @@
-"""Find the state that an archive has for a wall time (Rule A9). ``timeline`` has the rules; this does the I/O."""
+"""Find the state that an archive has for a wall time. ``timeline`` has the rules; this does the I/O.
+
+Clocks get set, so a time is refused unless the log has exactly one state for it (Rule A9).
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,10 @@ class _Cut(NamedTuple):
     segments: list[Segment]
     next_slot: int
 
+    def is_same_state(self, other: _Cut) -> bool:
+        """Return whether both cuts end at the same slot of the same ensemble."""
+        return (self.manifest.owner.ensemble, self.next_slot) == (other.manifest.owner.ensemble, other.next_slot)
+
 
 def state_at(chain: Chain, wall_ns: int, progress: _OnProgress = lambda *_: None) -> SavedState:
     """Download the state as it was when the leader's clock showed ``wall_ns``.
@@ -46,20 +53,20 @@ class _Search:
         self._timeline = Timeline(self._stretches())
 
     def result(self) -> _Cut:
-        timeline = self._timeline
-        if all(self._wall_ns < each.begin_ns for each in timeline.stretches):
-            raise self._too_early()
-        cuts = map(self._cut, timeline.stretches_with(self._wall_ns))
-        if (cut := next(cuts, None)) is None:
-            raise self._ambiguous("was wrong at that time, or has skipped it")
-        state = cut.manifest.owner.ensemble, cut.next_slot
-        if any((each.manifest.owner.ensemble, each.next_slot) != state for each in cuts):
-            raise self._ambiguous("has shown that time more than once")
+        """Return the one state that the archive has for the time. Raises ConfigurationError."""
+        if all(self._wall_ns < stretch.begin_ns for stretch in self._timeline.stretches):
+            raise self._too_early_error()
+        indices = self._timeline.stretches_with(self._wall_ns)
+        if not indices:
+            raise self._ambiguous_error("was wrong at that time, or has skipped it")
+        cut = self._cut(indices[0])
+        if not all(self._cut(index).is_same_state(cut) for index in indices[1:]):
+            raise self._ambiguous_error("has shown that time more than once")
         return cut
 
     def _stretches(self) -> list[Stretch]:
         """Collect the stretches from the last manifest backwards. That takes one request for each stretch."""
-        found: list[Stretch] = []
+        stretches: list[Stretch] = []
         number = self._last
         while number >= self._first:
             manifest = self._find(number)
@@ -68,44 +75,66 @@ class _Search:
             elif not manifest.stretches:  # The archive has no times up to here.
                 break
             else:
-                known = found[0] if found else None
-                found[:0] = [each for each in manifest.stretches if known is None or not each.is_same(known)]
-                number = min(number - 1, found[0].first_manifest)
-        return found
+                known = stretches[0] if stretches else None
+                stretches[:0] = [
+                    stretch for stretch in manifest.stretches if known is None or not stretch.is_same(known)
+                ]
+                number = min(number - 1, stretches[0].first_manifest)
+        return stretches
 
     def _cut(self, index: int) -> _Cut:
         """Return the state at the wall time, within the stretch that has this index."""
-        chain = self._chain
-        wall_ns = self._wall_ns
         stretch, *later = self._timeline.stretches[index : index + 2]
+        next_stretch = later[0] if later else None
+        manifest, following = self._manifests_around(stretch, next_stretch)
+        if following is None:
+            return _Cut(manifest, [], manifest.next_slot)
+        if following.follows_gap:
+            raise ConfigurationError(
+                f"at={time_text(self._wall_ns)}: {self._chain} has a gap from {time_text(manifest.as_of_ns)} to "
+                f"{time_text(following.as_of_ns)}, when the log could not be uploaded. Choose a time outside of it."
+            )
+        segments = following.segments(str(self._chain))
+        if not segments:
+            return _Cut(manifest, [], manifest.next_slot)
+
+        # The state ends with that log, or with the stretch, or before the stretch's first slot that is too late.
+        ends = [segments[-1].next_slot]
+        if next_stretch is not None and next_stretch.first_manifest == following.number:
+            ends.append(next_stretch.first_slot)
+        readings = [reading for segment in segments for reading in readings_in(segment)]
+        ends += [slot for slot, at_ns, _ in readings if slot >= stretch.first_slot and at_ns > self._wall_ns]
+        # The copies of the last slots before the cut follow a moment later (Rule R28), perhaps in the next manifest.
+        return _Cut(manifest, segments + self._log_after(following), min(ends))
+
+    def _manifests_around(self, stretch: Stretch, next_stretch: Stretch | None) -> tuple[Manifest, Manifest | None]:
+        """Return the stretch's last manifest that ends by the wall time, and the one after it, if there is one.
+
+        If the stretch has no such manifest, the first of the two is the one before the stretch.
+        """
+        chain = self._chain
         low = max(self._first, stretch.first_manifest)
-        high = later[0].first_manifest - 1 if later else self._last
+        high = self._last if next_stretch is None else next_stretch.first_manifest - 1
         manifest = chain.search(low, high, self._is_early)
         if manifest is None and low > self._first:
             manifest = chain.read(low - 1)
         following = None
         while manifest is not None and manifest.number < self._last:
-            following = chain.read(manifest.number + 1)
-            if following.number > high or not self._is_early(following):
+            candidate = chain.read(manifest.number + 1)
+            if candidate.number > high or not self._is_early(candidate):
+                following = candidate
                 break
-            manifest, following = following, None  # The search has passed over a missing manifest.
+            manifest = candidate  # The search has passed over a missing manifest.
         if manifest is None or manifest.first_manifest < self._first or manifest.next_slot == NO_STATE:
-            raise self._too_early()
-        if following is not None and following.follows_gap:
-            raise ConfigurationError(
-                f"at={time_text(wall_ns)}: {chain} has a gap from {time_text(manifest.as_of_ns)} to "
-                f"{time_text(following.as_of_ns)}, when the log could not be uploaded. Choose a time outside of it."
-            )
-        segments = [] if following is None else following.segments(str(chain))
-        ends = [segments[-1].next_slot if segments else manifest.next_slot]
-        ends += (each.first_slot for each in later if segments and each.first_manifest == manifest.number + 1)
-        for segment in segments:
-            ends += (slot for slot, at_ns, _ in readings_in(segment) if slot >= stretch.first_slot and at_ns > wall_ns)
-        # The copies of the last slots before the cut follow a moment later (Rule R28), perhaps in the next manifest.
-        after = self._find(manifest.number + 2) if segments and manifest.number + 2 <= self._last else None
-        if after is not None and after.kind is not ManifestKind.CLAIM and not after.follows_gap:
-            segments += after.segments(str(chain))
-        return _Cut(manifest, segments, min(ends))
+            raise self._too_early_error()
+        return manifest, following
+
+    def _log_after(self, manifest: Manifest) -> list[Segment]:
+        """Return the log in the next manifest, if that can be read and continues this one's."""
+        after = self._find(manifest.number + 1) if manifest.number < self._last else None
+        if after is None or after.kind is ManifestKind.CLAIM or after.follows_gap:
+            return []
+        return after.segments(str(self._chain))
 
     def _is_early(self, manifest: Manifest) -> bool:
         """Return whether a manifest ends no later than the wall time, by the clock of the stretch in which it ends."""
@@ -116,17 +145,17 @@ class _Search:
             return self._chain.find(number)
         return None
 
-    def _too_early(self) -> ConfigurationError:
+    def _too_early_error(self) -> ConfigurationError:
         last = self._chain.last()
-        has = "is empty" if last is None else f"begins at {time_text(self._chain.oldest(last).as_of_ns)}"
-        return ConfigurationError(f"at={time_text(self._wall_ns)}: {self._chain} {has}.")
+        extent = "is empty" if last is None else f"begins at {time_text(self._chain.oldest(last).as_of_ns)}"
+        return ConfigurationError(f"at={time_text(self._wall_ns)}: {self._chain} {extent}.")
 
-    def _ambiguous(self, what: str) -> ConfigurationError:
-        text = f"at={time_text(self._wall_ns)} is ambiguous in {self._chain}: the leader's clock {what}."
+    def _ambiguous_error(self, finding: str) -> ConfigurationError:
+        text = f"at={time_text(self._wall_ns)} is ambiguous in {self._chain}: the leader's clock {finding}."
         text += " Nothing was changed."
-        if jumps := [each for each in self._timeline.stretches if each.jump_ns][-2:]:
-            named = ", and ".join(f"{jump_text(each.jump_ns)} to {time_text(each.begin_ns)}" for each in jumps)
+        if jumps := [stretch for stretch in self._timeline.stretches if stretch.jump_ns][-2:]:
+            named = ", and ".join(f"{jump_text(stretch.jump_ns)} to {time_text(stretch.begin_ns)}" for stretch in jumps)
             text += f" The clock last jumped {named}."
-        choices = " or ".join(f"at={time_text(each)}" for each in self._timeline.nearest(self._wall_ns))
+        choices = " or ".join(f"at={time_text(wall_ns)}" for wall_ns in self._timeline.nearest(self._wall_ns))
         advice = f"The nearest that can be restored is {choices}." if choices else "Choose another time."
         return ConfigurationError(f"{text} {advice}")

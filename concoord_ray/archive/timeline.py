@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from copy import copy
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import NamedTuple
 
 import msgspec
@@ -71,33 +71,40 @@ def continued(
     ``manifest`` is the number of the manifest that has the readings. With ``may_have_stopped``, wall time that has run
     ahead of ensemble time is put down to a stop, and not to a jump.
     """
-    found = [copy(each) for each in before[-1:]]
+    stretches = [copy(stretch) for stretch in before[-1:]]
     for slot, wall_ns, time_ns in readings:
         offset_ns = None if time_ns is None else wall_ns - time_ns
-        if not found or offset_ns is None:
-            found.append(Stretch(manifest, slot, wall_ns, wall_ns, offset_ns))
+        new = Stretch(first_manifest=manifest, first_slot=slot, begin_ns=wall_ns, end_ns=wall_ns, offset_ns=offset_ns)
+        if not stretches or offset_ns is None:
+            stretches.append(new)
             continue
-        last = found[-1]
+        last = stretches[-1]
         jump_ns = wall_ns - last.end_ns if last.offset_ns is None else offset_ns - last.offset_ns
-        if -SKEW_NS <= jump_ns <= SKEW_NS:
+        if abs(jump_ns) <= SKEW_NS:
             last.end_ns = max(last.end_ns, wall_ns)
             last.offset_ns = offset_ns
-        elif last.offset_ns is None:
-            found.append(Stretch(manifest, slot, wall_ns, wall_ns, offset_ns))
-        else:
-            # The jump was at some moment since the last reading. No slot is from that period, so both stretches get it.
-            begin_ns = last.end_ns + jump_ns
-            end_ns = wall_ns - jump_ns
-            # If wall time has not gone back, ensemble time may have leapt instead, as it does on a leader that still
-            # replays its log. Then neither stretch may reach beyond the other's reading.
-            if wall_ns >= last.end_ns - SKEW_NS:
-                begin_ns = max(begin_ns, last.end_ns)
-                end_ns = min(end_ns, wall_ns)
-            begin_ns = min(begin_ns, wall_ns)
-            last.end_ns = max(end_ns, last.end_ns)
+            continue
+        if last.offset_ns is not None:  # Without ensemble time, a jump cannot be told from time that has passed.
+            last.end_ns, new.begin_ns = _edges_of_jump(last.end_ns, wall_ns, jump_ns)
             is_stop = may_have_stopped and jump_ns > 0
-            found.append(Stretch(manifest, slot, begin_ns, wall_ns, offset_ns, 0 if is_stop else jump_ns))
-    return tuple(found)
+            new.jump_ns = 0 if is_stop else jump_ns
+        stretches.append(new)
+    return tuple(stretches)
+
+
+def _edges_of_jump(before_ns: int, after_ns: int, jump_ns: int) -> tuple[int, int]:
+    """Return the end of the stretch before a jump, and the beginning of the next, from the readings around it.
+
+    The jump was at some moment between the two readings. No slot is from that period, so both stretches get it.
+    """
+    end_ns = after_ns - jump_ns
+    begin_ns = before_ns + jump_ns
+    # If wall time has not gone back, ensemble time may have leapt instead, as it does on a leader that still replays
+    # its log. Then neither stretch may reach beyond the other's reading.
+    if after_ns >= before_ns - SKEW_NS:
+        end_ns = min(end_ns, after_ns)
+        begin_ns = max(begin_ns, before_ns)
+    return max(end_ns, before_ns), min(begin_ns, after_ns)
 
 
 class Timeline:
@@ -115,7 +122,8 @@ class Timeline:
         if only a wrong clock has shown the time, or if a jump has skipped it.
         """
         stretches = self.stretches
-        if showing := [index for index, each in enumerate(stretches) if each.begin_ns <= wall_ns <= each.end_ns]:
+        showing = [index for index, stretch in enumerate(stretches) if stretch.begin_ns <= wall_ns <= stretch.end_ns]
+        if showing:
             return [] if self._trusted.isdisjoint(showing) else showing
         ends = [(stretches[index].end_ns, index) for index in self._trusted if stretches[index].end_ns < wall_ns]
         if not ends:
@@ -125,26 +133,31 @@ class Timeline:
             return [index]
         restart = stretches[index + 1]
         # If a later clock went back to before the restart, the ensemble may really have restarted before ``wall_ns``.
-        is_sure = all(stretches[each].begin_ns >= restart.begin_ns for each in self._trusted if each > index)
-        return [index] if not restart.jump_ns and wall_ns < restart.begin_ns and is_sure else []
+        is_sure = all(stretches[later].begin_ns >= restart.begin_ns for later in self._trusted if later > index)
+        is_during_stop = not restart.jump_ns and wall_ns < restart.begin_ns
+        return [index] if is_during_stop and is_sure else []
 
     def nearest(self, wall_ns: int) -> list[int]:
         """Return the nearest whole milliseconds before and after an ambiguous time that are not ambiguous, if any."""
-        edges = {edge // _MILLISECOND_NS for each in self.stretches for edge in (each.begin_ns, each.end_ns)}
-        times = sorted((edge + step) * _MILLISECOND_NS for edge in edges for step in (-1, 1))
-        sides = [each for each in reversed(times) if each < wall_ns], [each for each in times if each > wall_ns]
-        nearest = [next((each for each in side if len(self.stretches_with(each)) == 1), None) for side in sides]
-        return [each for each in nearest if each is not None]
+        edges = {edge // _MILLISECOND_NS for stretch in self.stretches for edge in (stretch.begin_ns, stretch.end_ns)}
+        candidates = sorted((edge + step) * _MILLISECOND_NS for edge in edges for step in (-1, 1))
+        earlier = (at_ns for at_ns in reversed(candidates) if at_ns < wall_ns and self._is_clear(at_ns))
+        later = (at_ns for at_ns in candidates if at_ns > wall_ns and self._is_clear(at_ns))
+        return [*islice(earlier, 1), *islice(later, 1)]
+
+    def _is_clear(self, wall_ns: int) -> bool:
+        return len(self.stretches_with(wall_ns)) == 1
 
 
 def _mistakes(stretches: Sequence[Stretch]) -> set[int]:
     """Return the indexes of the short runs of stretches in which the clock had left the setting that it has now."""
-    settings = list(accumulate(each.jump_ns for each in stretches))
-    found: set[int] = set()
+    # How far the clock was set away from that of the first stretch.
+    settings = list(accumulate(stretch.jump_ns for stretch in stretches))
+    mistakes: set[int] = set()
     last_right = None
     for index, setting_ns in enumerate(settings):
         if abs(setting_ns - settings[-1]) <= SKEW_NS:
             if last_right is not None and stretches[index].begin_ns - stretches[last_right].end_ns < _MISTAKE_NS:
-                found.update(range(last_right + 1, index))
+                mistakes.update(range(last_right + 1, index))
             last_right = index
-    return found
+    return mistakes

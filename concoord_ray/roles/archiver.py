@@ -137,13 +137,13 @@ class Archiver:
 
     def wants_snapshot(self, applied_slot: int) -> bool:
         """Return whether the replica is to take a snapshot now, and ``offer`` it."""
-        return self._wants_to_save(applied_slot) or self.writer.wants_snapshot(applied_slot)
+        return self._wants_to_save(applied_slot) or self.writer.next_snapshot.is_wanted(applied_slot)
 
     def offer(self, snapshot: Snapshot) -> None:
         """Upload a snapshot that the replica has taken, if the archive is waiting for one."""
         if self._wants_to_save(snapshot.slot):
             self._begin(_SAVING, self._save(snapshot))
-        named = self.writer.taken(snapshot.slot, len(snapshot.data), time.time_ns())
+        named = self.writer.next_snapshot.begin_upload(snapshot.slot, len(snapshot.data), time.time_ns())
         if named is not None:
             self._begin(_SNAPSHOT, self._upload(named, snapshot))
 
@@ -198,11 +198,11 @@ class Archiver:
         writer = self.writer
         now_s = time.monotonic()
         if isinstance(result, Exception):
-            writer.failed(now_s)
+            writer.record_failure(now_s)
             return
         before = writer.last
         self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
-        writer.found(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
+        writer.record_end(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
         if not self._core.state.trials.failure:  # There is no release without a snapshot.
             self._core.announcer.progress_at_s = writer.progress_at_s
         if written is not None and writer.may_end(self._core.replica, now_s):
@@ -228,7 +228,7 @@ class Archiver:
         result = await self._request(_CHECK, self._chain.missing, manifest)
         was_whole = self.writer.is_whole
         now_s = time.monotonic()
-        self.writer.checked(manifest, None if isinstance(result, Exception) else result.values(), now_s)
+        self.writer.record_check(manifest, None if isinstance(result, Exception) else result.values(), now_s)
         if was_whole and not (self.writer.is_whole or self.writer.is_over):
             self._log(f"{self._chain.bucket.url_of(next(iter(result)))} has been deleted; {_REPAIR}")
         self._tell(now_s)
@@ -236,7 +236,7 @@ class Archiver:
     async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
         ensemble = self._messenger.boot.ensemble
         result = await self._request(_SNAPSHOT, self._chain.upload, named, snapshot.data, ensemble)
-        self.writer.uploaded(time.monotonic(), has_failed=isinstance(result, Exception))
+        self.writer.record_upload(time.monotonic(), has_failed=isinstance(result, Exception))
 
     def _wants_to_save(self, slot: int) -> bool:
         """Return whether this run is fenced, and has yet to save its last state, which a snapshot of ``slot`` is."""

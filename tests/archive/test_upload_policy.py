@@ -26,21 +26,24 @@ class Writing:
         self.counter = self.client.create(Counter)
         self.replica = self.cluster.leader.service.replica
         self.writer = ChainWriter(RUN, self.cluster.config)
-        self.writer.found(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_whole=True, was_writing=False)
+        self.writer.record_end(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_whole=True, was_writing=False)
 
     def upload(self, *, has_failed: bool = False) -> bool:
         """Take and upload a snapshot if one is due. Return whether one was."""
         now_s = self.cluster.now_s
         self.writer.begin_snapshot(self.replica, now_s)
-        is_due = self.writer.taken(self.replica.progress.applied_slot, 100, round(now_s * SECOND_NS)) is not None
+        is_due = (
+            self.writer.next_snapshot.begin_upload(self.replica.progress.applied_slot, 100, round(now_s * SECOND_NS))
+            is not None
+        )
         if is_due:
-            self.writer.uploaded(now_s, has_failed=has_failed)
+            self.writer.record_upload(now_s, has_failed=has_failed)
         return is_due
 
     def manifest(self, ahead_ns: int = 0) -> Manifest:
         now_ns = round(self.cluster.now_s * SECOND_NS)
         manifest, self.log = self.writer.next_manifest(self.replica, (), self.cluster.now_s, now_ns + ahead_ns, now_ns)
-        self.writer.found(manifest, is_whole=True, was_writing=True)
+        self.writer.record_end(manifest, is_whole=True, was_writing=True)
         return manifest
 
 
@@ -70,7 +73,7 @@ def test_an_idle_chain_gets_a_snapshot_after_every_512_manifests() -> None:
 def test_the_manifest_after_a_failure_is_small_and_the_next_has_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.archive.upload_policy._RETRY_BYTES", 1)
     writing = Writing()
-    writing.writer.failed(0.0)
+    writing.writer.record_failure(0.0)
     written = [(writing.manifest().next_slot, writing.log and writing.log.first_slot) for _ in range(3)]
     assert written == [(1, 0), (2, 1), (2, None)]
 
@@ -121,11 +124,11 @@ def test_a_flush_ends_with_a_check_and_a_missing_manifest_is_made_good_by_a_snap
     writer, now_s, last = writing.writer, writing.cluster.now_s, writing.manifest()
     writer.flushed_slot = last.next_slot
     for missing, pause_s, checked_slot in ((None, 1, NO_STATE), ([], 30, last.next_slot)):
-        writer.checked(last, missing, 0.0)
+        writer.record_check(last, missing, 0.0)
         assert [writer.is_check_due(each) for each in (pause_s - 0.1, pause_s)] == [False, True]
         assert writer.checked_slot == checked_slot
     assert (writer.is_behind(writing.replica), writer.progress_at_s) == (False, now_s)
-    writer.checked(last, [1], 0.0) if by_check else writer.found(last, is_whole=False, was_writing=True)
+    writer.record_check(last, [1], 0.0) if by_check else writer.record_end(last, is_whole=False, was_writing=True)
     assert (writer.is_behind(writing.replica), writer.is_check_due(now_s)) == (True, False)
     assert writing.upload()
     assert (writing.manifest().follows_gap, writer.next_slot) == (False, last.next_slot)
@@ -138,7 +141,7 @@ def test_another_owner_ends_all_writes_and_may_show_a_release(ensemble: str, dis
     writer = writing.writer
     claim = Manifest(2, ManifestKind.CLAIM, RunInfo("next", ensemble, 1, disks, 1, "3"), 0, 0, 0)
     writer.has_stopped = has_stopped
-    writer.found(claim, is_whole=True, was_writing=True)
+    writer.record_end(claim, is_whole=True, was_writing=True)
     writer.follow(0)
     assert (writer.successor, writer.next_slot, writer.progress_at_s) == (claim, NO_STATE, None)
     assert not any((writer.has_written, writer.is_manifest_due(writing.replica, 1000.0), writing.upload()))

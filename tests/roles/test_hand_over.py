@@ -97,7 +97,7 @@ def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pyte
     monkeypatch.setattr(Chain, "upload", refuse)
     chain_writer: Any = pair.old._archiver.writer
     pair.end()
-    until(lambda: chain_writer._failed_uploads >= upload_policy._AWAITED_UPLOADS)
+    until(lambda: chain_writer.next_snapshot.failed_uploads >= upload_policy._AWAITED_UPLOADS)
     progress_at_s, number = chain_writer.progress_at_s, pair.last().number
     until(lambda: pair.last().number > number + 2)
     assert pair.old._core.announcer.progress_at_s == progress_at_s

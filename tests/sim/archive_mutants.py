@@ -13,7 +13,7 @@ from concoord_ray.archive import upload_policy
 from concoord_ray.archive.chain import Chain, ChainEnd, key_of
 from concoord_ray.archive.manifest import Manifest
 from concoord_ray.archive.timeline import ClockReading, Stretch, continued
-from concoord_ray.archive.upload_policy import ChainWriter
+from concoord_ray.archive.upload_policy import ChainWriter, NextSnapshot
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.replication.replica_core import ReplicaCore
@@ -45,12 +45,12 @@ def _takes_a_taken_number_for_its_own(original: Any, self: Chain, manifest: Mani
     return ChainEnd(manifest, is_whole=True)
 
 
-@mutant(ChainWriter, "taken", Kind.ARCHIVE, "ArchiveIsRestorable", seeds=20)
-def _names_before_the_upload(original: Any, self: ChainWriter, *arguments: Any) -> Any:
+@mutant(NextSnapshot, "begin_upload", Kind.ARCHIVE, "ArchiveIsRestorable", seeds=20)
+def _names_before_the_upload(original: Any, self: NextSnapshot, *arguments: Any) -> Any:
     """A manifest names a snapshot before its upload."""
     named = original(self, *arguments)
     if named is not None:
-        self.uploaded(0.0, has_failed=False)
+        self.end_upload(0.0, has_failed=False)
     return named
 
 
